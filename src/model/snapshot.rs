@@ -139,6 +139,9 @@ pub struct Snapshot {
     pub apparent_bytes: u64,
     /// How long the volume's writers were frozen. `None` if no freeze was needed.
     pub freeze_ms: Option<u64>,
+    /// Whether the tables of a Postgres were copied before the freeze, by its online backup.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_online: bool,
     /// Version of the staging copy. An equal version implies equal content.
     pub version: u64,
     /// ID of the key that encrypts the replicas on nodes.
@@ -197,6 +200,9 @@ pub struct ScheduleStatus {
     /// The `max_freeze` at which the last attempt was aborted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exceeded_freeze: Option<Duration>,
+    /// Why the last attempt could not use the online backup of a large Postgres.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub online_refusal: Option<String>,
 }
 
 impl ScheduleStatus {
@@ -211,6 +217,7 @@ impl ScheduleStatus {
             warning: None,
             failures: 0,
             exceeded_freeze: None,
+            online_refusal: None,
         }
     }
 

@@ -28,6 +28,7 @@ pub(super) mod extract;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 pub(super) mod merge;
+pub(super) mod postgres;
 mod reader;
 pub(super) mod staging;
 pub(super) mod writer;
@@ -60,6 +61,19 @@ pub struct Usage {
     pub expanded_bytes: u64,
     /// The number of entries other than directories.
     pub files: u64,
+}
+
+impl std::ops::Add for Usage {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            bytes: self.bytes.saturating_add(other.bytes),
+            apparent_bytes: self.apparent_bytes.saturating_add(other.apparent_bytes),
+            expanded_bytes: self.expanded_bytes.saturating_add(other.expanded_bytes),
+            files: self.files + other.files,
+        }
+    }
 }
 
 /// The capacity of a file system, in bytes.

@@ -25,6 +25,9 @@ pub struct SnapshotView {
     /// How long the volume's containers were frozen. Absent if no freeze was needed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub freeze_ms: Option<u64>,
+    /// Whether the tables of a Postgres were copied before the freeze, by its online backup.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub online: bool,
     /// The locations of intact, available replicas: node names, or `off-site`.
     pub stored_on: Vec<String>,
     /// The nodes that store a replica but are down.
@@ -80,6 +83,9 @@ pub struct ProtectionView {
     /// Why the last attempt stored no snapshot or too few replicas, or why none is made.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+    /// Why the last attempt could not use the online backup of a large Postgres, and needed a longer pause.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub online_refusal: Option<String>,
     /// The latest snapshot. If the volume's node is down or removed, the latest one stored
     /// elsewhere.
     #[serde(default, skip_serializing_if = "Option::is_none")]

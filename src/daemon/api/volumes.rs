@@ -43,6 +43,7 @@ pub(super) async fn list_volumes(
             None => ProtectionView {
                 backed_up_at: None,
                 error: Some("snapshots require a volume that is bound to a node".to_owned()),
+                online_refusal: None,
                 snapshot: None,
                 policy: policy.into(),
             },

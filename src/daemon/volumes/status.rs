@@ -41,6 +41,8 @@ pub(crate) struct VolumeStatus {
     has_stopped: bool,
     /// The latest snapshot of the current data. During an outage, the latest one stored elsewhere.
     snapshot: Option<SnapshotView>,
+    /// See [`ProtectionView::online_refusal`].
+    online_refusal: Option<String>,
 }
 
 /// Returns the status of every volume that gets snapshots.
@@ -118,6 +120,7 @@ fn status_of(
         is_cache: outage.is_some() && is_cache(&context.catalog.read(), &name),
         backed_up_at: backup.map(|snapshot| snapshot.verified),
         snapshot: latest.map(|snapshot| snapshot_view(context, &name, snapshot)),
+        online_refusal: status.and_then(|it| it.online_refusal.clone()),
         error,
         has_stopped,
         name,
@@ -204,6 +207,7 @@ pub(crate) fn snapshot_view(context: &Context, volume: &str, snapshot: &Snapshot
         release: snapshot.release.map(|it| it.number),
         bytes: snapshot.bytes,
         freeze_ms: snapshot.freeze_ms,
+        online: snapshot.is_online,
         stored_on,
         unavailable_on,
         damaged_on,
@@ -232,6 +236,7 @@ impl VolumeStatus {
         ProtectionView {
             backed_up_at: self.backed_up_at.map(rfc3339),
             error: self.error.clone(),
+            online_refusal: self.online_refusal.clone(),
             snapshot: self.snapshot.clone(),
             policy: policy.into(),
         }
@@ -373,6 +378,7 @@ mod tests {
             release: None,
             bytes: 1,
             freeze_ms: None,
+            online: false,
             stored_on: vec!["n2".to_owned()],
             unavailable_on: Vec::new(),
             damaged_on: Vec::new(),
@@ -388,6 +394,7 @@ mod tests {
             is_enabled: true,
             is_cache: false,
             backed_up_at: Some(Wall(60 * 60_000)),
+            online_refusal: None,
             error: None,
             has_stopped: false,
             snapshot: Some(snapshot),

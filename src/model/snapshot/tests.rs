@@ -28,6 +28,7 @@ fn snapshot(hour: u32, locations: &[Location]) -> Snapshot {
         bytes: 0,
         apparent_bytes: 0,
         freeze_ms: None,
+        is_online: false,
         version: 0,
         key: String::new(),
         replicas: locations.iter().map(replica).collect(),

@@ -20,9 +20,10 @@ use crate::volume::{self, CopyError, DiskSpace, Usage, archive, blocking};
 
 mod import;
 mod merge;
+mod online_backup;
 mod stage;
 
-pub use stage::{StagedSet, VolumeSet};
+pub use stage::{StagedSet, StagingResult, VolumeSet};
 
 pub use import::PendingImport;
 pub(super) use import::{EMPTY_IMAGE, HELPER_PREFIX};

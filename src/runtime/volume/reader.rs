@@ -320,9 +320,14 @@ impl Walk {
             .filter(|inode| (inode.stat.id, inode.stat.kind) == (entry.stat.id, entry.stat.kind));
         if inode.is_none() {
             self.has_raced = true;
-            self.stack.pop_if(|(dir, _)| *dir == entry.path);
+            self.skip_children(entry);
         }
         Ok(inode)
+    }
+
+    /// Leaves out what is below the latest entry.
+    pub(super) fn skip_children(&mut self, entry: &Entry) {
+        self.stack.pop_if(|(dir, _)| *dir == entry.path);
     }
 }
 
@@ -340,6 +345,18 @@ pub(super) fn extents(file: &File, size: u64) -> io::Result<Vec<Range<u64>>> {
         extents.push(start..end);
     }
     Ok(extents)
+}
+
+/// Fills `buffer` from a file that may have been truncated, with zeros beyond its end.
+pub(super) fn read_padded(file: &File, mut buffer: &mut [u8], mut offset: u64) -> io::Result<()> {
+    while let count @ 1.. =
+        rustix::io::retry_on_intr(|| rustix::io::pread(file, &mut *buffer, offset))?
+    {
+        buffer = &mut buffer[count..];
+        offset += count as u64;
+    }
+    buffer.fill(0);
+    Ok(())
 }
 
 /// Finds the next data or hole. `None` at the end of the file.

@@ -17,7 +17,6 @@ use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, BufReader, BufWriter, Read, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -81,12 +80,26 @@ pub struct Staged {
     pub version: u64,
     /// How long the writers were frozen, if any had to be.
     pub freeze: Option<Duration>,
+    /// Whether the tables of a database were copied beforehand, by its online backup.
+    pub is_online: bool,
+}
+
+/// What a pass beside the writers has left for the frozen one.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Backlog {
+    /// The files to visit, and the size of those that are still being written.
+    pub(crate) files: u64,
+    pub(crate) bytes: u64,
+    /// How long comparing the latter has taken. Zero with reflinks.
+    pub(crate) time: Duration,
 }
 
 /// The state of a volume's writers during a pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Writers {
     Running,
+    /// Running, with a log that repairs whatever a copy tears or misses.
+    Logged,
     /// Frozen since before this time, as returned by [`now`].
     Frozen(i128),
 }
@@ -127,6 +140,9 @@ pub(crate) struct Staging {
     index: Index,
     version: u64,
     usage: Usage,
+    pub(crate) backlog: Backlog,
+    /// A directory that passes leave as [`Self::update_logged`] has copied it, and its size.
+    logged: Option<(PathBuf, Usage)>,
     /// Excludes canceled work that is still running, and the other daemon during an upgrade.
     _lock: File,
 }
@@ -160,6 +176,8 @@ impl Staging {
             index,
             version,
             usage: Usage::default(),
+            backlog: Backlog::default(),
+            logged: None,
             _lock: lock,
         })
     }
@@ -188,12 +206,63 @@ impl Staging {
         copied: &ByteCounter,
         cancel: &CancellationToken,
     ) -> Result<bool, CopyError> {
+        self.pass(Path::new(""), writers, copied, cancel)
+    }
+
+    /// Copies the directory `path` while its writers are [`Writers::Logged`]. Later passes leave it out.
+    pub(crate) fn update_logged(
+        &mut self,
+        path: PathBuf,
+        cancel: &CancellationToken,
+    ) -> Result<(), CopyError> {
+        self.pass(&path, Writers::Logged, &ByteCounter::default(), cancel)?;
+        self.logged = Some((path, self.usage));
+        Ok(())
+    }
+
+    /// Lets passes cover the whole volume again, because the log turned out to be incomplete.
+    pub(crate) fn forget_logged(&mut self) {
+        self.logged = None;
+    }
+
+    pub(crate) fn live(&self) -> &Path {
+        &self.live
+    }
+
+    /// Gives the copy a file that the volume lacks, or has with other content, until the next pass. It
+    /// gets the attributes of the file `model`.
+    pub(crate) fn overlay(&mut self, path: &Path, model: &Path, content: &[u8]) -> io::Result<()> {
+        for path in path.ancestors().take(2) {
+            self.index
+                .entry(key(path))
+                .and_modify(|it| *it = it.dirty());
+        }
+        self.version = fastrand::u64(..);
+
+        let cancel = CancellationToken::new();
+        let mut writer = Writer::open(&self.dir.join("data"), &cancel)?;
+        let attributes = writer.tree.pin(model)?.attributes()?;
+        writer.remove(path)?;
+        let inode = writer.create(path, &Kind::File)?;
+        inode.open(OFlags::WRONLY)?.write_all(content)?;
+        writer.set_attributes(&inode, &attributes)
+    }
+
+    fn pass(
+        &mut self,
+        start: &Path,
+        writers: Writers,
+        copied: &ByteCounter,
+        cancel: &CancellationToken,
+    ) -> Result<bool, CopyError> {
         self.check_space(cancel)?;
 
         let tree = self.dir.join("data");
         let disk = rustix::fs::statfs(&self.live).map_err(io::Error::from)?;
         let mut mirror = Mirror {
-            walk: Walk::new(&self.live, Path::new(""))?,
+            walk: Walk::new(&self.live, start)?,
+            skipped: self.logged.as_ref().map(|(path, _)| &**path),
+            backlog: Backlog::default(),
             writer: Writer::open(&tree, cancel)?,
             tree: &tree,
             index: &mut self.index,
@@ -209,7 +278,12 @@ impl Staging {
         if mirror.writer.has_changed {
             self.version = fastrand::u64(..);
         }
-        self.usage = mirror.walk.usage;
+        let logged = self.logged.as_ref().map(|(_, usage)| *usage);
+        self.usage = mirror.walk.usage + logged.unwrap_or_default();
+        self.backlog = Backlog {
+            files: mirror.walk.usage.files,
+            ..mirror.backlog
+        };
         pass
     }
 
@@ -259,6 +333,7 @@ impl Staging {
             usage: self.usage,
             version: self.version,
             freeze,
+            is_online: self.logged.is_some(),
         })
     }
 }
@@ -271,6 +346,8 @@ pub(crate) fn now() -> i128 {
 /// The state of one pass.
 struct Mirror<'a> {
     walk: Walk,
+    skipped: Option<&'a Path>,
+    backlog: Backlog,
     writer: Writer<'a>,
     tree: &'a Path,
     index: &'a mut Index,
@@ -293,6 +370,10 @@ impl Mirror<'_> {
             let Some(entry) = self.walk.next_entry()? else {
                 break;
             };
+            if self.skipped == Some(&entry.path) {
+                self.walk.skip_children(&entry);
+                continue;
+            }
             let failed = |error| CopyError::at(&entry.path, error);
             let key = key(&entry.path);
             let source = Source::of(&entry);
@@ -313,17 +394,16 @@ impl Mirror<'_> {
             // A ctime in the future, after the clock was set back, changes with a write as well.
             let is_settled = !(read_at - SLACK..now() + SLACK).contains(&entry.stat.ctime);
             // Flushing would prolong a freeze.
-            let becomes_clean = is_settled && writers == Writers::Running && self.has_writeback;
+            let is_frozen = matches!(writers, Writers::Frozen(_));
+            let becomes_clean = is_settled && !is_frozen && self.has_writeback;
             match self.copy(&entry, &inode, becomes_clean) {
                 Ok(()) if becomes_clean => _ = self.index.insert(key, source),
-                Ok(()) => {}
-                // The file was truncated while it was being read.
-                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => is_consistent = false,
+                Ok(()) => self.note_backlog(&entry, read_at),
                 Err(error) => return Err(failed(error)),
             }
 
             is_consistent &= match writers {
-                Writers::Running => false,
+                Writers::Running | Writers::Logged => false,
                 // This detects writers that Docker does not list, such as processes on the host.
                 Writers::Frozen(since) => {
                     let ctime = inode.current_stat()?.ctime;
@@ -332,6 +412,13 @@ impl Mirror<'_> {
             };
         }
         Ok(is_consistent && !self.walk.has_raced)
+    }
+
+    fn note_backlog(&mut self, entry: &Entry, read_at: i128) {
+        self.backlog.bytes = self.backlog.bytes.saturating_add(entry.stat.size);
+        if self.method == StagingMethod::Copy {
+            self.backlog.time += Duration::from_nanos((now() - read_at).try_into().unwrap_or(0));
+        }
     }
 
     fn copy(&mut self, entry: &Entry, inode: &Inode, becomes_clean: bool) -> io::Result<()> {
@@ -391,7 +478,8 @@ impl Mirror<'_> {
             .set_content(copy, size, &extents, |buffer, offset| {
                 self.copied
                     .fetch_add(buffer.len() as u64, Ordering::Relaxed);
-                file.read_exact_at(buffer, offset)
+                // A truncation changes the ctime, so such a copy is never taken for a clean one.
+                reader::read_padded(file, buffer, offset)
             })
     }
 

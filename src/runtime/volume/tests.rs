@@ -409,3 +409,61 @@ fn a_single_file_mount_never_follows_a_link() {
     assert!(merge::link_file(&live, &link).is_err());
     assert_eq!(fs::read(link).unwrap(), b"own");
 }
+
+#[test]
+fn a_logged_directory_and_an_overlay_last_for_one_snapshot() {
+    let sandbox = Sandbox::new();
+    sandbox.sh("cd live; mkdir base global; echo early >base/table; echo late >global/control");
+    sandbox.settle();
+
+    let cancel = CancellationToken::new();
+    let mut staging = sandbox.staging();
+    staging.update_logged("base".into(), &cancel).unwrap();
+    sandbox.sh("echo later >live/base/table");
+    let is_consistent = staging.update(Writers::Running, &ByteCounter::default(), &cancel);
+    assert!(is_consistent.unwrap());
+    let control = Path::new("global/control");
+    staging.overlay(control, control, b"soon\n").unwrap();
+    staging
+        .overlay(Path::new("label"), control, b"start\n")
+        .unwrap();
+
+    let staged = staging.save(None).unwrap();
+    assert_eq!((staged.is_online, staged.usage.files), (true, 2));
+    let content = sandbox.sh(&format!("cd {STAGED}; cat base/table global/control label"));
+    assert_eq!(content, b"early\nsoon\nstart\n");
+    sandbox.settle();
+    sandbox.assert_copy(STAGED);
+}
+
+#[test]
+fn an_online_backup_is_refused_for_layouts_that_it_could_miss() {
+    for (change, obstacle) in [
+        (":", None),
+        ("rmdir pg_wal; ln -s /wal pg_wal", Some("pg_wal")),
+        ("ln -s /space pg_tblspc/1", Some("tablespaces")),
+        ("touch backup_label", Some("another backup")),
+        ("ln base/1/table ../old", Some("links")),
+        ("ln -s /database base/2", Some("links")),
+    ] {
+        let sandbox = Sandbox::new();
+        sandbox.sh(&format!(
+            r"mkdir -p live/18/docker; cd live/18/docker; mkdir -p base/1 pg_wal pg_tblspc; touch base/1/table
+            echo 18 >PG_VERSION; printf '1\n/data\n0\n5433\n/run\n' >postmaster.pid; {change}"
+        ));
+        let found = postgres::DataDirectory::find(&sandbox.path("live"));
+        let found = found.unwrap().unwrap();
+        assert_eq!(
+            (found.major_version, &*found.host, &*found.port),
+            (18, "/run", "5433")
+        );
+
+        let reason = found.obstacle().unwrap();
+        assert_eq!(reason.is_some(), obstacle.is_some(), "{change}");
+        assert!(
+            reason
+                .unwrap_or_default()
+                .contains(obstacle.unwrap_or_default())
+        );
+    }
+}

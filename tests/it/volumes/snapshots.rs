@@ -25,6 +25,7 @@ mod fencing;
 mod freeze;
 mod maintenance;
 mod offsite;
+mod online_backup;
 mod pitr;
 mod projects;
 mod release_crashes;

@@ -53,6 +53,10 @@ pub(super) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             .field("backup", super::backup_age(volume, context))
             .field("policy", optional(policy))
             .field("problem", optional(problem));
+        if let Some(reason) = protection.and_then(|it| it.online_refusal.as_ref()) {
+            let text = format!("Postgres gets no online backup, so its pause is longer: {reason}");
+            details.field("note", text);
+        }
     }
 
     let text = if snapshots.is_empty() {
@@ -73,7 +77,8 @@ fn table<'a>(snapshots: &'a [SnapshotView], context: &Context) -> Table<'a, Snap
         .column("RELEASE", |snapshot| optional(snapshot.release))
         .column("SIZE", |snapshot| bytes(snapshot.bytes))
         .column("FREEZE", |snapshot| {
-            optional(snapshot.freeze_ms.map(snapshot::duration))
+            let method = if snapshot.online { " (online)" } else { "" };
+            optional(snapshot.freeze_ms.map(snapshot::duration)) + method
         })
         .column("STORED ON", snapshot::locations);
 

@@ -186,8 +186,9 @@ impl<'a> Attempt<'a> {
 
         let id = format!("{:08x}", fastrand::u32(..));
         let mut captured = Vec::new();
-        for (set, staged) in sets.into_iter().zip(results) {
-            match async { self.describe(&id, staged?).await }.await {
+        for (set, result) in sets.into_iter().zip(results) {
+            record_refusals(&self.manager.context, &set, result.online_refusals).await;
+            match async { self.describe(&id, result.staged?).await }.await {
                 Ok(records) => captured.push(records),
                 Err(error) => self.fail(set.names, error).await,
             }
@@ -289,6 +290,7 @@ impl<'a> Attempt<'a> {
                 bytes: staged.usage.bytes,
                 apparent_bytes: staged.usage.apparent_bytes,
                 freeze_ms: staged.freeze.map(millis),
+                is_online: staged.is_online,
                 version: staged.version,
                 key,
                 replicas: Vec::new(),
@@ -467,6 +469,18 @@ pub(crate) async fn observe(
     });
     manager.context.registry_writer.edit(edit).await?;
     Ok(epoch)
+}
+
+async fn record_refusals(context: &Context, set: &VolumeSet, refusals: BTreeMap<String, String>) {
+    let me = context.me.node;
+    let edit = snapshots::update(set.names.clone(), move |volume, history, _| {
+        if let Some(status) = history.status.as_mut().filter(|status| status.node == me) {
+            status.online_refusal = refusals.get(volume).cloned();
+        }
+    });
+    if let Err(error) = context.registry_writer.edit(edit).await {
+        tracing::warn!(%error, "cannot record why a snapshot has no online backup");
+    }
 }
 
 async fn record_attempt(

@@ -2,11 +2,12 @@
 //!
 //! Pre-copy passes run beside the application. Unless one of them finds nothing to do, all writers
 //! are frozen together for a last pass. Each is thawed as soon as its own volumes are copied, so a
-//! large volume does not prolong the pause of the others.
+//! large volume does not prolong the pause of the others. The tables of a large Postgres are left out of
+//! that pass, because its [`OnlineBackup`] has copied them.
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,8 +18,10 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use super::online_backup::{OnlineBackup, Refusal};
 use super::{VolumeCopier, private_dir};
 use crate::docker::quiesce::Quiescence;
+use crate::volume::postgres::DataDirectory;
 use crate::volume::staging::{self, Staging, Writers};
 use crate::volume::{ByteCounter, CopyError, Staged, StagingMethod, blocking, usage};
 
@@ -29,6 +32,11 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Unchanged volumes that take longer than this to scan are not worth a pause of their writers.
 const SCAN_MAX: Duration = Duration::from_secs(1);
+
+/// A Postgres gets an online backup, which costs it a checkpoint, if the frozen pass would have to compare
+/// more bytes or visit more files. Either takes up to 0.3 s.
+const ONLINE_BYTES: u64 = 128 << 20;
+const ONLINE_FILES: u64 = 15_000;
 
 /// Volumes that share writers, such as a database and its log. All are staged, or none.
 #[derive(Debug, Clone)]
@@ -46,6 +54,14 @@ pub struct StagedSet {
     pub instant: Wall,
 }
 
+/// What has become of a [`VolumeSet`].
+#[derive(Debug)]
+pub struct StagingResult {
+    pub staged: Result<StagedSet, CopyError>,
+    /// For each volume whose Postgres needed an online backup and got none, the reason.
+    pub online_refusals: BTreeMap<String, String>,
+}
+
 impl VolumeCopier {
     /// Updates the staging copies of `sets` to one instant, as a power failure would leave them, and
     /// returns the result for each. `copied` counts the bytes of the first pass.
@@ -53,11 +69,7 @@ impl VolumeCopier {
     /// A set that was left out of the freeze, and turns out to have changed, gets a later instant. A
     /// set fails if no consistent copy is possible within its budget, or if the disk has no spare
     /// space, in which case its staging copies are deleted.
-    pub async fn stage(
-        &self,
-        sets: Vec<VolumeSet>,
-        copied: ByteCounter,
-    ) -> Vec<Result<StagedSet, CopyError>> {
+    pub async fn stage(&self, sets: Vec<VolumeSet>, copied: ByteCounter) -> Vec<StagingResult> {
         let mut groups = Vec::new();
         for set in sets {
             groups.push(self.open_group(set).await);
@@ -74,7 +86,10 @@ impl VolumeCopier {
                 let alone = std::slice::from_mut(&mut group);
                 instant = self.converge(alone, &copied).await.unwrap_or(shared);
             }
-            results.push(blocking(move |_| group.save(instant)).await);
+            results.push(StagingResult {
+                online_refusals: std::mem::take(&mut group.refusals),
+                staged: blocking(move |_| group.save(instant)).await,
+            });
         }
         results
     }
@@ -159,7 +174,13 @@ impl VolumeCopier {
         }
 
         let copies = Arc::new(Mutex::new(copies));
-        Group { set, copies, state }
+        Group {
+            set,
+            copies,
+            state,
+            backups: BTreeMap::new(),
+            refusals: BTreeMap::new(),
+        }
     }
 
     /// Makes the copies consistent, and returns their instant. `None` if no volume has changed since
@@ -171,12 +192,23 @@ impl VolumeCopier {
 
         let mut attempt = 1;
         loop {
-            let began = Clock::wall();
-            if precopy(groups, &ByteCounter::default()).await {
-                return Some(began);
+            // The log that has piled up during a backup gets a pass of its own.
+            if self.back_up_databases(groups).await {
+                precopy(groups, &ByteCounter::default()).await;
             }
 
-            let instant = self.update_frozen(groups).await;
+            let mut instant = Clock::wall();
+            if !precopy(groups, &ByteCounter::default()).await {
+                // This pass may have met a database that has only just become busy.
+                if self.back_up_databases(groups).await {
+                    continue;
+                }
+                instant = self.update_frozen(groups).await;
+            }
+
+            for group in &mut *groups {
+                group.confirm_backups().await;
+            }
             if attempt == ATTEMPTS || !groups.iter().any(Group::may_retry) {
                 return Some(instant);
             }
@@ -187,12 +219,66 @@ impl VolumeCopier {
         }
     }
 
+    /// Copies the tables of each Postgres for which the freeze would be long. Returns whether there was any.
+    /// A volume gets one try.
+    async fn back_up_databases(&self, groups: &mut [Group]) -> bool {
+        let mut has_copied = false;
+        for group in groups
+            .iter_mut()
+            .filter(|it| matches!(it.state, State::Changed))
+        {
+            for (name, live) in group.long_freezes() {
+                match self.back_up_database(&group.copies, &name, live).await {
+                    Ok(None) => {}
+                    Ok(Some(backup)) => {
+                        tracing::info!(
+                            volume = name,
+                            "copied the tables of Postgres by its online backup"
+                        );
+                        group.backups.insert(name, backup);
+                        has_copied = true;
+                    }
+                    Err(refusal) => group.refuse(name, &refusal),
+                }
+            }
+        }
+        has_copied
+    }
+
+    async fn back_up_database(
+        &self,
+        copies: &Copies,
+        name: &str,
+        live: PathBuf,
+    ) -> Result<Option<OnlineBackup>, Refusal> {
+        let Some(directory) = blocking(move |_| Ok(DataDirectory::find(&live)?)).await? else {
+            return Ok(None);
+        };
+        let mut backup = OnlineBackup::start(&self.0, name, directory).await?;
+
+        let (copies, name) = (Arc::clone(copies), name.to_owned());
+        let tables = backup.directory.tables();
+        blocking(move |cancel| {
+            let mut copies = copies.lock();
+            let copy = copies.get_mut(&name).ok_or(CopyError::Missing(name))?;
+            copy.update_logged(tables, cancel)
+        })
+        .await?;
+
+        backup.stop().await?;
+        Ok(Some(backup))
+    }
+
     /// Runs the last pass, and returns the time at which all writers were frozen.
     async fn update_frozen(&self, groups: &mut [Group]) -> Wall {
         let mut members = Vec::new();
         for group in groups {
             match group.state {
                 State::Unchanged { scan } if scan > SCAN_MAX => group.state = State::Deferred,
+                // The writers would be paused for the whole budget, and in vain.
+                State::Changed if group.backlog_time() > group.set.max_freeze => {
+                    group.state = State::Failed(group.budget_error());
+                }
                 State::Unchanged { .. } | State::Changed => members.push(group),
                 State::Deferred | State::Captured { .. } | State::Failed(_) => {}
             }
@@ -270,12 +356,17 @@ async fn precopy(groups: &mut [Group], copied: &ByteCounter) -> bool {
         .any(|group| matches!(group.state, State::Changed))
 }
 
+/// The staging copies by volume name. The mutex makes a pass wait for one that was canceled.
+type Copies = Arc<Mutex<BTreeMap<String, Staging>>>;
+
 /// A [`VolumeSet`] that is being staged.
 struct Group {
     set: VolumeSet,
-    /// The staging copies by volume name. The mutex makes a pass wait for one that was canceled.
-    copies: Arc<Mutex<BTreeMap<String, Staging>>>,
+    copies: Copies,
     state: State,
+    /// By volume name.
+    backups: BTreeMap<String, OnlineBackup>,
+    refusals: BTreeMap<String, String>,
 }
 
 /// The result of the last pass over a group.
@@ -295,6 +386,49 @@ enum State {
 impl Group {
     fn may_retry(&self) -> bool {
         matches!(self.state, State::Failed(CopyError::Freeze { .. }))
+    }
+
+    /// The volumes for which an online backup is worth a try, with their directories.
+    fn long_freezes(&self) -> Vec<(String, PathBuf)> {
+        let copies = self.copies.lock();
+        let long = copies.iter().filter(|(name, copy)| {
+            let is_untried =
+                !self.backups.contains_key(*name) && !self.refusals.contains_key(*name);
+            is_untried && (copy.backlog.bytes > ONLINE_BYTES || copy.backlog.files > ONLINE_FILES)
+        });
+        long.map(|(name, copy)| (name.clone(), copy.live().to_owned()))
+            .collect()
+    }
+
+    fn backlog_time(&self) -> Duration {
+        self.copies.lock().values().map(|it| it.backlog.time).sum()
+    }
+
+    /// Goes on without the online backup of a volume.
+    fn refuse(&mut self, name: String, refusal: &Refusal) {
+        tracing::warn!(volume = name, %refusal, "cannot use the online backup of Postgres");
+        if let Some(copy) = self.copies.lock().get_mut(&name) {
+            copy.forget_logged();
+        }
+        self.refusals.insert(name, refusal.to_string());
+    }
+
+    /// Gives up the backups whose log is in doubt, which takes another attempt.
+    async fn confirm_backups(&mut self) {
+        // A pass that was canceled may still hold the copies, and they will not be used.
+        if matches!(self.state, State::Failed(_)) && !self.may_retry() {
+            return;
+        }
+        for (name, mut backup) in std::mem::take(&mut self.backups) {
+            match backup.confirm().await {
+                Ok(()) => _ = self.backups.insert(name, backup),
+                Err(refusal) => {
+                    self.refuse(name, &refusal);
+                    self.state =
+                        State::Failed(self.freeze_error(io::Error::other(refusal.to_string())));
+                }
+            }
+        }
     }
 
     /// Runs one pass over each volume. Returns whether all copies are consistent.
@@ -330,13 +464,15 @@ impl Group {
         start: Stopwatch,
         work: impl Future<Output = T>,
     ) -> Result<T, CopyError> {
-        let budget = self.set.max_freeze;
-        timeout(budget.saturating_sub(start.elapsed()), work)
-            .await
-            .map_err(|_| CopyError::FreezeBudget {
-                volume: self.name(),
-                budget,
-            })
+        let left = self.set.max_freeze.saturating_sub(start.elapsed());
+        timeout(left, work).await.map_err(|_| self.budget_error())
+    }
+
+    fn budget_error(&self) -> CopyError {
+        CopyError::FreezeBudget {
+            volume: self.name(),
+            budget: self.set.max_freeze,
+        }
     }
 
     fn freeze_error(&self, cause: io::Error) -> CopyError {
@@ -350,7 +486,7 @@ impl Group {
         self.set.names.first().cloned().unwrap_or_default()
     }
 
-    fn save(self, instant: Wall) -> Result<StagedSet, CopyError> {
+    fn save(mut self, instant: Wall) -> Result<StagedSet, CopyError> {
         let result = match self.state {
             State::Captured { freeze } => Ok(freeze),
             State::Unchanged { .. } => Ok(None),
@@ -363,10 +499,14 @@ impl Group {
         for (name, mut staging) in std::mem::take(&mut *self.copies.lock()) {
             if matches!(result, Err(CopyError::NoStagingSpace(_))) {
                 staging.discard()?;
-            } else {
-                // After a failure too, so that the next snapshot is incremental.
-                volumes.insert(name, staging.save(freeze)?);
+                continue;
             }
+
+            if let Some(backup) = self.backups.remove(&name).filter(|_| result.is_ok()) {
+                backup.complete(&mut staging)?;
+            }
+            // After a failure too, so that the next snapshot is incremental.
+            volumes.insert(name, staging.save(freeze)?);
         }
         result.map(|_| StagedSet { volumes, instant })
     }

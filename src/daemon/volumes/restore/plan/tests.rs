@@ -71,6 +71,7 @@ impl TestCluster {
             bytes: 1,
             apparent_bytes: 1,
             freeze_ms: None,
+            is_online: false,
             version: sequence,
             key: String::new(),
             replicas: vec![Replica {
