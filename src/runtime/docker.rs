@@ -67,7 +67,7 @@ mod volumes;
 pub use volumes::undeclared as undeclared_volumes;
 
 pub use super::volume::CopyError;
-pub use copier::{PendingImport, StagedSet, StagingResult, VolumeCopier, VolumeSet};
+pub use copier::{Displaced, PendingImport, StagedSet, StagingResult, VolumeCopier, VolumeSet};
 pub use create::LABEL_CLUSTER;
 pub use inventory::{ExistingNetwork, Inventory};
 pub use parking::ParkedContainers;

@@ -29,7 +29,7 @@ pub(super) mod extract;
 pub mod fuzz;
 pub(super) mod merge;
 pub(super) mod postgres;
-mod reader;
+pub(super) mod reader;
 pub(super) mod staging;
 pub(super) mod writer;
 

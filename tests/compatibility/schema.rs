@@ -26,6 +26,10 @@ const STORED: &[(&str, &str)] = &[
     ("src/daemon/pki/acme/client.rs", "PendingOrder"),
     ("src/daemon/releases/checkouts.rs", "Kept"),
     ("src/daemon/volumes/offsite.rs", "Manifest"),
+    (
+        "src/daemon/volumes/snapshots/displaced.rs",
+        "DisplacedRecord",
+    ),
     ("src/model/blob.rs", "Manifest"),
     ("src/model/component/network.rs", "ProjectNetwork"),
     ("src/model/seed.rs", "Index"),

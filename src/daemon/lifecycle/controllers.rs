@@ -13,6 +13,7 @@ use crate::shutdown::Shutdown;
 use crate::sources::event_queue::controller::EventQueueController;
 use crate::volumes::second_writers::SecondWriterController;
 use crate::volumes::snapshots::controller::{SnapshotController, SupportController};
+use crate::volumes::snapshots::displaced::DisplacedDataController;
 use crate::volumes::snapshots::evacuation::EvacuationController;
 use crate::volumes::snapshots::maintenance::RepositoryController;
 use crate::volumes::snapshots::offsite_copies::OffsiteCopyController;
@@ -57,6 +58,7 @@ pub(super) fn start(
     runner.spawn(offsite::OffsiteController(Arc::clone(manager)));
     runner.spawn(SnapshotController::new(manager));
     runner.spawn(OffsiteCopyController(Arc::clone(manager)));
+    runner.spawn(DisplacedDataController(Arc::clone(manager)));
     runner.spawn(RepositoryController(Arc::clone(manager)));
     runner.spawn(SupportController(Arc::clone(manager)));
     runner.spawn(EvacuationController(Arc::clone(manager)));

@@ -1,7 +1,8 @@
 //! Executes a restore on its target node.
 //!
 //! The new data is written beside the volumes while the application keeps running, and is swapped in
-//! only once it is complete. An interrupted restore can therefore simply be repeated.
+//! only once it is complete. An interrupted restore can therefore simply be repeated. The data that it
+//! replaces is uploaded afterwards.
 
 pub(crate) mod jobs;
 pub(crate) mod plan;
@@ -33,7 +34,7 @@ use super::moves::MoveError;
 use super::moves::source::check_no_foreign_writer;
 use super::snapshots::operation::Progress;
 use super::snapshots::rpc::{RestoreOptions, StartRestore};
-use super::snapshots::{self, SnapshotError, VolumeLock, capture};
+use super::snapshots::{self, SnapshotError, VolumeLock, capture, displaced};
 use super::{VolumeManager, check_not_diverged, failover, note};
 use crate::agent::task::Message;
 use crate::context::Context;
@@ -169,8 +170,8 @@ pub(crate) fn start(
         // slow snapshot would block the restores of all other volumes.
         drop(manager.agent.acquire_move_lock().await.map_err(busy)?);
         progress.phase("waiting for snapshots to finish", None);
-        let lock = manager.snapshots.lock(names.clone()).await;
-        let _move_lock = manager.agent.acquire_move_lock().await.map_err(busy)?;
+        let mut lock = manager.snapshots.lock(names.clone()).await;
+        let move_lock = manager.agent.acquire_move_lock().await.map_err(busy)?;
 
         let sources = request
             .step
@@ -179,14 +180,20 @@ pub(crate) fn start(
             .filter_map(RestoredVolume::source);
         let sources = Arc::new(sources.cloned().collect());
         *manager.snapshots.restore_sources.lock() = Arc::downgrade(&sources);
-        let result = Box::pin(execute(&manager, &request, &names, lock, &progress)).await;
+        let result = Box::pin(execute(&manager, &request, &names, &mut lock, &progress)).await;
         manager.agent.clear_copier().await;
+        drop((sources, move_lock));
 
         for volume in &request.step.volumes {
             record_event(&manager.context, volume, result.as_ref().err());
         }
         if let (Some((project, _)), Err(error)) = (&request.options.failover, &result) {
             failover::status::note_failure(&manager.context, project, &error.to_string());
+        }
+
+        lock.volumes = names;
+        if let Err(error) = displaced::upload(&manager, &lock, &progress).await {
+            progress.warn(error.to_string());
         }
         result
     })
@@ -241,7 +248,7 @@ async fn execute(
     manager: &VolumeManager,
     StartRestore { step, options }: &StartRestore,
     names: &BTreeSet<String>,
-    mut lock: VolumeLock,
+    lock: &mut VolumeLock,
     progress: &Progress,
 ) -> Result<(), RestoreError> {
     let context = &manager.context;
@@ -293,19 +300,18 @@ async fn execute(
 
     let existing = existing_volumes(manager, names).await?;
     check_not_diverged(&context.catalog.read(), &existing, me, &step.node)?;
-    lock.volumes
-        .retain(|volume| existing.contains(volume) && !options.no_snapshot);
     let listed: Vec<_> = names.iter().cloned().collect();
     let writers = check_no_foreign_writer(context, &listed).await;
     writers.map_err(TakeoverError::Stop)?;
 
-    if !fits_beside_staging(manager, &snapshots, &existing, &lock).await? {
-        // The snapshot of the current data needs the staging copies, so it has to come first.
-        if !lock.volumes.is_empty() {
-            progress.warn("disk space is short, so the volume is unavailable during the download");
-            displace(manager, &mut takeover, &mut lock, progress).await?;
-        }
-        for name in &existing {
+    let needs_space = !fits_beside_staging(manager, &snapshots, &existing).await?;
+    let mut in_place = BTreeSet::new();
+    if !options.no_snapshot {
+        let prepared = prepare_undo(manager, &existing, lock, progress).await;
+        in_place = prepared.map_err(RestoreError::UndoSnapshot)?;
+    }
+    for name in &existing {
+        if needs_space || !options.no_snapshot && !in_place.contains(name) {
             copier.discard_staging(name).await?;
         }
     }
@@ -328,9 +334,10 @@ async fn execute(
     if !existing.is_empty() {
         progress.phase("stopping instances that write to the volume", None);
     }
-    displace(manager, &mut takeover, &mut lock, progress).await?;
+    takeover.stop_writers().await?;
 
     progress.phase("committing", None);
+    displaced::keep(manager, &import, &in_place).await?;
     copier.keep(import).await?;
     let mut leases = Vec::new();
     if is_moving && !options.force {
@@ -418,34 +425,19 @@ fn find_snapshot(
     }
 }
 
-/// Whether the downloads fit on the disk together with the staging copies of the `existing` volumes,
-/// of which the `displaced` ones need a snapshot.
+/// Whether the downloads fit on the disk together with the staging copies of the `existing` volumes.
 ///
 /// # Errors
-/// The restore is bound to fail, and should do so before the application stops.
+/// They do not fit without them either.
 async fn fits_beside_staging(
     manager: &VolumeManager,
     snapshots: &[Option<(String, Snapshot)>],
     existing: &[String],
-    displaced: &VolumeLock,
 ) -> Result<bool, RestoreError> {
     let copier = snapshots::copier(manager)?;
     let Some(first) = existing.first() else {
         return Ok(true);
     };
-
-    let mut staged = 0;
-    let mut growth = 0;
-    for name in existing {
-        let (present, complete) = copier.staging_space(name).await?;
-        staged += present;
-        if displaced.volumes.contains(name) {
-            growth += complete.saturating_sub(present);
-            let bytes = copier.usage(name).await?.expanded_bytes;
-            let expansion = capture::check_expansion(manager, name, bytes).await;
-            expansion.map_err(RestoreError::UndoSnapshot)?;
-        }
-    }
 
     let restic = manager.snapshots.restic().await;
     let size = |(_, snapshot): &(_, Snapshot)| {
@@ -454,33 +446,45 @@ async fn fits_beside_staging(
             .map_or(0, |restic| restic.restored_size(snapshot))
     };
     let needed: u64 = snapshots.iter().flatten().map(size).sum();
-    let spare = copier.disk_space(first).await?.spare;
-
-    if growth > spare {
-        return Err(RestoreError::UndoSnapshot(CopyError::NoSpace.into()));
+    let mut spare = copier.disk_space(first).await?.spare;
+    if needed <= spare {
+        return Ok(true);
     }
-    if needed > spare + staged {
-        let spare = spare + staged;
+
+    for name in existing {
+        spare += copier.staging_space(name).await?.0;
+    }
+    if needed > spare {
         return Err(SnapshotError::NoSpace { needed, spare }.into());
     }
-    Ok(needed + growth <= spare)
+    Ok(false)
 }
 
-/// Stops the writers, and takes a snapshot of the locked volumes unless that was done already.
-async fn displace(
+/// Saves those of the `existing` volumes that are stale copies, which a restore that fails to commit would
+/// remove. Returns the others, which are in use and so are saved afterwards.
+async fn prepare_undo(
     manager: &VolumeManager,
-    takeover: &mut Takeover<'_>,
+    existing: &[String],
     lock: &mut VolumeLock,
     progress: &Progress,
-) -> Result<(), RestoreError> {
-    takeover.stop_writers().await?;
-    if !lock.volumes.is_empty() {
-        let created =
-            snapshots::create(manager, lock, &lock.volumes, Trigger::Restore, progress).await;
-        created.map_err(RestoreError::UndoSnapshot)?;
-        lock.volumes.clear();
+) -> Result<BTreeSet<String>, SnapshotError> {
+    let context = &manager.context;
+    let is_own = |name: &String| {
+        volume_restores::owners(&context.catalog.read(), name).contains(&context.me.node)
+    };
+    let (own, stale): (BTreeSet<_>, _) = existing.iter().cloned().partition(is_own);
+
+    for name in &own {
+        manager.snapshots.restic().await?;
+        let usage = snapshots::copier(manager)?.usage(name).await?;
+        capture::check_expansion(manager, name, usage.expanded_bytes).await?;
     }
-    Ok(())
+
+    lock.volumes = stale;
+    if !lock.volumes.is_empty() {
+        snapshots::create(manager, lock, &lock.volumes, Trigger::Restore, progress).await?;
+    }
+    Ok(own)
 }
 
 /// Writes a volume's new contents to `dir/data`.

@@ -6,6 +6,7 @@
 
 pub(crate) mod capture;
 pub(crate) mod controller;
+pub(crate) mod displaced;
 pub(crate) mod evacuation;
 mod gateway;
 pub(crate) mod maintenance;
@@ -80,6 +81,16 @@ pub(crate) enum SnapshotError {
         "the disk filled up during the upload; free enough space for the data that changes during a snapshot"
     )]
     DiskFull,
+    #[error(
+        "the data that a restore has replaced is not saved yet: {cause}. Node {node} keeps it in {} \
+         and tries again; if you do not need it, delete that directory",
+        dir.display()
+    )]
+    Displaced {
+        node: String,
+        dir: PathBuf,
+        cause: Box<Self>,
+    },
     #[error("cannot store the snapshot: {0}")]
     NotStored(String),
     #[error("snapshot {id} was not replicated and is stored only on the volume's node: {causes}")]

@@ -18,6 +18,7 @@ use super::{Shared, guest, local_image, pull};
 use crate::ProgressCallback;
 use crate::volume::{self, CopyError, DiskSpace, Usage, archive, blocking};
 
+mod displaced;
 mod import;
 mod merge;
 mod online_backup;
@@ -25,6 +26,7 @@ mod stage;
 
 pub use stage::{StagedSet, StagingResult, VolumeSet};
 
+pub use displaced::Displaced;
 pub use import::PendingImport;
 pub(super) use import::{EMPTY_IMAGE, HELPER_PREFIX};
 

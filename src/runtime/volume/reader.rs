@@ -397,7 +397,7 @@ pub(super) fn list(dir: &OwnedFd) -> io::Result<Vec<OsString>> {
 }
 
 /// Returns `None` if a path does not exist, or leads through something other than a directory.
-pub(super) fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub(crate) fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result.as_ref().map_err(Errno::from_io_error) {
         Err(Some(Errno::NOENT | Errno::NOTDIR | Errno::LOOP)) => Ok(None),
         Ok(_) | Err(_) => result.map(Some),

@@ -10,8 +10,10 @@ use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::snapshot::{FREEZE_WARNING, ReleaseRef, ScheduleStatus, Snapshot, Trigger};
 use maelstrom_registry::rows::{snapshot_keys, snapshots};
 use maelstrom_runtime::docker::{CopyError, StagedSet, VolumeSet};
+use maelstrom_runtime::volume::Staged;
 use maelstrom_transport::token::Secret;
 
+use super::displaced::DisplacedRecord;
 use super::operation::Progress;
 use super::upload::{Replication, replicate};
 use super::{SnapshotError, VolumeLock, replicas};
@@ -92,6 +94,38 @@ pub(super) async fn refresh(
         return create(manager, lock, required, Trigger::Scheduled, &progress).await;
     }
     Box::pin(Attempt::new(manager, required, Trigger::Scheduled, &progress).store(recent)).await
+}
+
+/// Stores the tree that a restore has replaced as a snapshot of its volume.
+pub(super) async fn store_displaced(
+    manager: &VolumeManager,
+    volume: &str,
+    record: DisplacedRecord,
+    staged: Staged,
+    progress: &Progress,
+) -> Result<(), SnapshotError> {
+    let context = &manager.context;
+    let required = BTreeSet::from([volume.to_owned()]);
+    let mut attempt = Attempt::new(manager, &required, Trigger::Restore, progress);
+    let key = ensure_key(context).await?;
+    let origin = Origin {
+        // The repositories no longer accept the epoch of the data.
+        epoch: super::epoch(&context.catalog.read(), volume),
+        release: record.release,
+        key,
+    };
+    attempt.origins.insert(volume.to_owned(), origin);
+
+    let set = StagedSet {
+        volumes: [(volume.to_owned(), staged)].into(),
+        instant: record.taken,
+    };
+    let captured = attempt.describe(&record.id, set).await?;
+    attempt.store(vec![captured]).await
+}
+
+pub(super) fn new_id() -> String {
+    format!("{:08x}", fastrand::u32(..))
 }
 
 /// Partitions the locked volumes by the components that they share.
@@ -184,7 +218,7 @@ impl<'a> Attempt<'a> {
             tracing::debug!(%error, "cannot check for second writers");
         }
 
-        let id = format!("{:08x}", fastrand::u32(..));
+        let id = new_id();
         let mut captured = Vec::new();
         for (set, result) in sets.into_iter().zip(results) {
             record_refusals(&self.manager.context, &set, result.online_refusals).await;

@@ -26,7 +26,7 @@ use tokio::io::AsyncRead;
 use tokio_util::io::ReaderStream;
 use tokio_util::sync::CancellationToken;
 
-use super::{VolumeCopier, private_dir};
+use super::{VolumeCopier, displaced, private_dir};
 use crate::docker::client::{CallError, LONG_TIMEOUT};
 use crate::docker::{LABEL_CLUSTER, marker, volumes};
 use crate::volume::extract::{Origin, extract};
@@ -61,6 +61,18 @@ impl PendingImport {
     pub fn dir(&self, name: &str) -> PathBuf {
         let target = self.targets.get(name);
         target.map_or_else(|| "/dev/null/import".into(), |target| target.dir.clone())
+    }
+
+    /// Has the content that this import replaces in a volume kept as [`super::Displaced`].
+    ///
+    /// # Errors
+    /// The volume is not part of the import, or `record` cannot be written.
+    pub async fn keep_replaced(&self, name: &str, record: Vec<u8>) -> Result<(), CopyError> {
+        let target = self.targets.get(name);
+        let target = target.ok_or_else(|| CopyError::Missing(name.to_owned()))?;
+        let (dir, live) = (target.dir.clone(), target.live.clone());
+        // The commit flushes it.
+        blocking(move |_| Ok(fs::write(displaced::record_file(&dir, &live)?, record)?)).await
     }
 }
 
@@ -280,12 +292,12 @@ impl VolumeCopier {
             return;
         };
 
-        let imports = self.imports_name();
+        let (imports, kept) = (self.imports_name(), self.displaced_name());
         let removed = blocking(move |cancel| {
             for volume in fs::read_dir(volumes)? {
                 check_canceled(cancel)?;
                 let dir = private_dir(&volume?.path().join("_data")).join(&imports);
-                if let Err(error) = discard(&dir) {
+                if let Err(error) = discard(&dir, &kept) {
                     tracing::warn!(%error, ?dir, "cannot remove the temporary files of a volume import");
                 }
             }
@@ -404,12 +416,14 @@ fn commit(targets: &[Target], cancel: &CancellationToken) -> Result<(), CopyErro
     marked.map_err(CopyError::Flush)
 }
 
-/// Renames a directory before deleting it, so that a partly deleted tree is never committed.
-fn discard(dir: &Path) -> io::Result<()> {
+/// Renames a directory before deleting it, so that a partly deleted tree is never committed. Displaced
+/// trees move to its sibling `kept`.
+fn discard(dir: &Path, kept: &str) -> io::Result<()> {
     let trash = dir.with_extension("trash");
     remove_tree(&trash)?;
     if dir.exists() {
         let guard = EXCHANGE.lock();
+        displaced::rescue(dir, &dir.with_file_name(kept))?;
         fs::rename(dir, &trash)?;
         drop(guard);
         remove_tree(&trash)?;

@@ -77,6 +77,13 @@ fn repeat(fleet: &Fleet, line: &str) {
     });
 }
 
+/// The ID of the latest displaced snapshot.
+fn displaced(fleet: &Fleet) -> Option<String> {
+    let all = fleet.snapshots(0, "data");
+    let latest = all.iter().find(|it| it["trigger"] == "restore")?;
+    latest["id"].as_str().map(str::to_owned)
+}
+
 #[test]
 #[ignore = "requires root, dockerd, restic and strace"]
 fn a_snapshot_and_a_restore_survive_a_kill_at_each_step() {
@@ -98,6 +105,8 @@ fn a_snapshot_and_a_restore_survive_a_kill_at_each_step() {
     }
     std::fs::remove_file(large).expect("removed");
     fleet.snapshot(0, "data");
+    // A scheduled snapshot would become the one to restore.
+    fleet.ok(0, "volume set data --every off");
 
     let swapped = |host| Step::Swapped {
         target: host,
@@ -112,13 +121,19 @@ fn a_snapshot_and_a_restore_survive_a_kill_at_each_step() {
     ] {
         let line = format!("volume restore data --on n{target} --yes");
         fleet.write(0, "data", "newer");
+        let before = displaced(&fleet);
         crash(&mut fleet, &line, step, target);
-        if !matches!(step, Step::Swapped { .. }) {
-            assert_eq!(
-                fleet.read(fleet.await_ready("db"), "db"),
-                "newer",
-                "{step:?}"
+        if matches!(step, Step::Restic(_, "restore") | Step::Stopping(_)) {
+            let row = fleet.read(fleet.await_ready("db"), "db");
+            assert_eq!(row, "newer", "{step:?}");
+        } else if target == 0 {
+            fleet.until("the replaced data is saved", || displaced(&fleet) != before);
+            let id = displaced(&fleet).expect("a snapshot");
+            repeat(
+                &fleet,
+                &format!("volume restore data --at {id} --no-snapshot --yes"),
             );
+            assert_eq!(fleet.read(2, "db"), "newer", "{step:?}");
         }
         repeat(&fleet, &line);
         assert_eq!(fleet.await_ready("db"), target);
@@ -173,13 +188,7 @@ fn an_upgrade_waits_for_a_move() {
     assert!(output.status.success(), "{output:?}");
     assert_eq!(fleet.read(2, "db"), "moved");
 
-    let snapshots = fleet.snapshots(0, "data");
-    let displaced = snapshots
-        .iter()
-        .find(|snapshot| snapshot["trigger"] == "restore");
-    let id = displaced
-        .and_then(|snapshot| snapshot["id"].as_str())
-        .expect("an ID");
+    let id = displaced(&fleet).expect("a snapshot");
     fleet.ok(0, &format!("volume restore data --at {id} --yes"));
     assert_eq!(fleet.read(2, "db"), "left");
 }

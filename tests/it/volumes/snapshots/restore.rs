@@ -27,6 +27,7 @@ fn volumes_are_restored_and_cloned_through_any_node() {
     fleet.snapshot(owner, "data");
 
     in_place_restore_can_be_undone(&fleet, owner, via);
+    replaced_data_is_uploaded_while_the_service_runs_and_survives_a_failure(&fleet, owner);
     clone_leaves_the_original_unchanged(&fleet, owner, via);
     cp_moves_data_between_volumes(&fleet, owner, via);
     only_running_containers_block_a_restore(&fleet, via);
@@ -73,6 +74,45 @@ fn in_place_restore_can_be_undone(fleet: &Fleet, owner: usize, via: usize) {
             .contains("since this restore was planned")
     });
     assert_eq!(fleet.read(via, "db"), "second");
+}
+
+fn replaced_data_is_uploaded_while_the_service_runs_and_survives_a_failure(
+    fleet: &Fleet,
+    owner: usize,
+) {
+    let before = fleet.snapshots(owner, "data");
+    let restore = fleet.hold(owner, "volume restore data --yes", owner, "backup");
+    assert_eq!(fleet.read(owner, "db"), "first");
+    fleet.release(owner, "backup");
+    assert!(
+        restore
+            .wait_with_output()
+            .expect("a status")
+            .status
+            .success()
+    );
+
+    fleet.write(owner, "data", "second");
+    let failure = fleet.restic_file(owner, "fail-backup");
+    fs::write(&failure, "").expect("a file");
+    let output = fleet.ok(owner, "volume restore data --yes");
+    assert!(output.contains("is not saved yet"), "{output}");
+    fs::remove_file(failure).expect("a file");
+
+    let displaced = || {
+        let mut all = fleet.snapshots(owner, "data");
+        all.retain(|it| {
+            it["trigger"] == "restore" && before.iter().all(|old| old["id"] != it["id"])
+        });
+        all
+    };
+    fleet.until("the upload is repeated", || displaced().len() == 2);
+    let id = displaced()[0]["id"].as_str().expect("an ID").to_owned();
+    fleet.ok(
+        owner,
+        &format!("volume restore data --at {id} --no-snapshot --yes"),
+    );
+    assert_eq!(fleet.read(owner, "db"), "second");
 }
 
 fn clone_leaves_the_original_unchanged(fleet: &Fleet, owner: usize, via: usize) {
