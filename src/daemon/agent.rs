@@ -243,6 +243,7 @@ pub(crate) fn new_node(
                 .chain(config.labels.iter().cloned())
                 .collect(),
             decrypts_values: true,
+            receives_ahead: true,
             acme_ca: config.acme().map(|acme| acme.id),
             ports: config.ports().collect(),
             ..NodeInfo::default()

@@ -104,6 +104,9 @@ pub struct NodeInfo {
     /// setting's file.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub decrypts_values: bool,
+    /// Whether the node's version can receive a volume that is still in use.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub receives_ahead: bool,
     /// The ports of the node's own listeners.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub ports: BTreeSet<u16>,

@@ -67,7 +67,10 @@ mod volumes;
 pub use volumes::undeclared as undeclared_volumes;
 
 pub use super::volume::CopyError;
-pub use copier::{Displaced, PendingImport, StagedSet, StagingResult, VolumeCopier, VolumeSet};
+pub use copier::{
+    Displaced, Export, LeftCopy, PendingImport, Round, StagedSet, StagingResult, VolumeCopier,
+    VolumeSet,
+};
 pub use create::LABEL_CLUSTER;
 pub use inventory::{ExistingNetwork, Inventory};
 pub use parking::ParkedContainers;

@@ -13,6 +13,7 @@ use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
+use maelstrom_base::hash::Hash64;
 use maelstrom_io::disk::try_on_disk;
 use rustix::fs::FileType;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
@@ -20,9 +21,10 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use self::reader::Walk;
+use self::reader::{Entry, Walk};
 
 pub(super) mod archive;
+pub(super) mod delta;
 mod error;
 pub(super) mod extract;
 #[cfg(feature = "fuzz")]
@@ -129,6 +131,19 @@ pub(super) fn usage(tree: &Path, cancel: &CancellationToken) -> Result<Usage, Co
         check_canceled(cancel)?;
     }
     Ok(walk.usage)
+}
+
+/// A hash that changes with any entry of a tree, but not with a reboot.
+pub(super) fn fingerprint(tree: &Path, cancel: &CancellationToken) -> Result<u64, CopyError> {
+    let mut hash = Hash64::default();
+    let mut walk = Walk::new(tree, Path::new(""))?;
+    while let Some(Entry { path, stat, .. }) = walk.next_entry()? {
+        check_canceled(cancel)?;
+        let stamp = [stat.id.1.into(), stat.size.into(), stat.ctime].map(i128::to_le_bytes);
+        hash.bytes(path.as_os_str().as_encoded_bytes());
+        hash.bytes(stamp.as_flattened());
+    }
+    Ok(hash.finish())
 }
 
 /// Runs `work` on the blocking pool, with a token that is canceled when the future is dropped.

@@ -54,6 +54,9 @@ pub(super) fn start(
     runner.spawn(binding::BindingController(Arc::clone(context)));
     runner.spawn(fencing::BootFenceController(Arc::clone(agent)));
     runner.spawn(moves::MoveController(Arc::clone(agent)));
+    runner.spawn(moves::stale_copies::StaleCopyController(Arc::clone(
+        manager,
+    )));
     runner.spawn(seeds::SeedController(Arc::clone(agent)));
     runner.spawn(offsite::OffsiteController(Arc::clone(manager)));
     runner.spawn(SnapshotController::new(manager));

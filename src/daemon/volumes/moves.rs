@@ -1,14 +1,15 @@
 //! Moves volumes between nodes. The `source` node coordinates and the `target` node receives.
 //!
 //! A move uses one stream, which starts with a `VolumeOffer`. The target acknowledges once
-//! prepared. The source then sends the archives in frames, terminated by an empty one, and the
-//! target acknowledges again once its copy is durable. A response frame is empty on success and
-//! otherwise holds an error message.
+//! prepared. The source then sends rounds of archives, of which only the last needs the writers
+//! stopped. A round consists of frames, terminated by an empty one, and the target acknowledges it
+//! once it is durable. A response frame is empty on success and otherwise holds an error message.
 //!
 //! `model::volume_move` defines which copy may be used at each stage.
 
 pub(crate) mod rpc;
 pub(super) mod source;
+pub(crate) mod stale_copies;
 pub(crate) mod target;
 
 use std::collections::BTreeSet;

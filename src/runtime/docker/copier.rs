@@ -7,8 +7,6 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bytes::Bytes;
-use futures_util::Stream;
 use maelstrom_io::disk::on_disk;
 use maelstrom_model::component::{Image, PullPolicy};
 use rustix::io::Errno;
@@ -16,9 +14,10 @@ use rustix::io::Errno;
 use super::client::CallError;
 use super::{Shared, guest, local_image, pull};
 use crate::ProgressCallback;
-use crate::volume::{self, CopyError, DiskSpace, Usage, archive, blocking};
+use crate::volume::{self, CopyError, DiskSpace, Usage, blocking};
 
 mod displaced;
+mod export;
 mod import;
 mod merge;
 mod online_backup;
@@ -27,6 +26,7 @@ mod stage;
 pub use stage::{StagedSet, StagingResult, VolumeSet};
 
 pub use displaced::Displaced;
+pub use export::{Export, LeftCopy, Round};
 pub use import::PendingImport;
 pub(super) use import::{EMPTY_IMAGE, HELPER_PREFIX};
 
@@ -127,31 +127,6 @@ impl VolumeCopier {
         [Errno::IO, Errno::ROFS, Errno::UCLEAN]
             .contains(&code)
             .then(|| error.to_string())
-    }
-
-    /// Streams one archive after another for [`Self::import`]. No container may write to the volumes.
-    /// A volume that was never mounted does not exist yet, and is exported as empty.
-    ///
-    /// # Errors
-    /// A volume is not accessible.
-    pub async fn export(
-        &self,
-        names: &[String],
-    ) -> Result<impl Stream<Item = Result<Bytes, CopyError>> + use<>, CopyError> {
-        let mut dirs = Vec::new();
-        for name in names {
-            dirs.push(match self.data_dir(name).await {
-                Err(CopyError::Missing(_)) => None,
-                result => Some(result?),
-            });
-        }
-
-        Ok(volume::produce(move |output| {
-            dirs.iter().try_for_each(|dir| match dir {
-                Some(dir) => archive::write(dir, output),
-                None => Ok(archive::write_empty(output)?),
-            })
-        }))
     }
 
     fn volumes_dir(&self) -> Result<&Path, CopyError> {

@@ -2,6 +2,7 @@
 //! and sparse files (format 1.0).
 
 use std::io::{self, Write};
+use std::ops::Range;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
@@ -18,7 +19,7 @@ pub(super) const BLOCK: usize = 512;
 /// The prefix of the pax keywords for extended attributes.
 pub(super) const XATTR_PREFIX: &[u8] = b"SCHILY.xattr.";
 
-const END_OF_ARCHIVE: [u8; 2 * BLOCK] = [0; 2 * BLOCK];
+pub(super) const END_OF_ARCHIVE: [u8; 2 * BLOCK] = [0; 2 * BLOCK];
 
 /// Writes the archive of `tree`. After an error it has no end marker, so it cannot be imported.
 pub(crate) fn write(tree: &Path, output: &mut dyn Write) -> Result<(), CopyError> {
@@ -59,7 +60,7 @@ pub(super) fn padding(size: u64) -> usize {
     (size.wrapping_neg() % BLOCK as u64) as usize
 }
 
-fn write_entry(entry: &Entry, inode: &Inode, output: &mut dyn Write) -> io::Result<()> {
+pub(super) fn write_entry(entry: &Entry, inode: &Inode, output: &mut dyn Write) -> io::Result<()> {
     let mut headers = Headers::new(&inode.attributes()?);
     let path = &entry.path;
     if let Some(target) = &entry.first_link {
@@ -110,11 +111,7 @@ fn write_file(
         headers.write(path, EntryType::Regular, size, output)?;
     } else {
         let mut map = Vec::new();
-        writeln!(map, "{}", extents.len() + 1)?;
-        // GNU tar takes the length of the file from the last extent.
-        for extent in extents.iter().chain([&(size..size)]) {
-            writeln!(map, "{}\n{}", extent.start, extent.end - extent.start)?;
-        }
+        write_map(&extents, size, &mut map)?;
         map.resize(map.len().next_multiple_of(BLOCK), 0);
 
         headers.add(b"GNU.sparse.major", b"1");
@@ -141,14 +138,28 @@ fn write_file(
     output.write_all(&[0; BLOCK][..padding(stored)])
 }
 
+/// Writes the map of a sparse file.
+pub(super) fn write_map(
+    extents: &[Range<u64>],
+    size: u64,
+    output: &mut dyn Write,
+) -> io::Result<()> {
+    writeln!(output, "{}", extents.len() + 1)?;
+    // GNU tar takes the length of the file from the last extent.
+    for extent in extents.iter().chain([&(size..size)]) {
+        writeln!(output, "{}\n{}", extent.start, extent.end - extent.start)?;
+    }
+    Ok(())
+}
+
 /// The ustar header of an entry, and the pax records for what does not fit in it.
-struct Headers {
+pub(super) struct Headers {
     ustar: Header,
     records: Vec<u8>,
 }
 
 impl Headers {
-    fn new(attributes: &Attributes) -> Self {
+    pub(super) fn new(attributes: &Attributes) -> Self {
         let mtime = attributes.mtime;
         let seconds = mtime / NANOS_PER_SECOND;
         let nanos = mtime % NANOS_PER_SECOND;
@@ -183,7 +194,7 @@ impl Headers {
     }
 
     /// Adds the record `LENGTH KEYWORD=VALUE\n`, whose length includes its own digits.
-    fn add(&mut self, keyword: &[u8], value: &[u8]) {
+    pub(super) fn add(&mut self, keyword: &[u8], value: &[u8]) {
         let rest = [b" ", keyword, b"=", value, b"\n"].concat();
         let digits = |number: usize| number.to_string().len();
         let length = rest.len() + digits(rest.len() + digits(rest.len()));
@@ -208,7 +219,7 @@ impl Headers {
         self.ustar.as_old_mut().linkname = self.name_field(b"linkpath", target);
     }
 
-    fn write(
+    pub(super) fn write(
         mut self,
         path: &Path,
         kind: EntryType,

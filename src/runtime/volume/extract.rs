@@ -16,13 +16,14 @@ use rustix::fs::FileType;
 use tar::{EntryType, Header};
 use tokio_util::sync::CancellationToken;
 
-use super::CopyError;
 use super::archive::{BLOCK, XATTR_PREFIX, padding};
 use super::error::quote;
 use super::reader::{
-    Attributes, EXTENTS_MAX, Kind, NANOS_PER_SECOND, PATH_MAX, SELINUX_LABEL, if_present,
+    Attributes, EXTENTS_MAX, Inode, Kind, NANOS_PER_SECOND, PATH_MAX, SELINUX_LABEL, chunk_buffer,
+    if_present,
 };
 use super::writer::Writer;
+use super::{CopyError, delta};
 
 /// Limit for the extension headers of one entry, and for the padding after an archive, in bytes.
 const METADATA_MAX: u64 = 1 << 20;
@@ -32,7 +33,7 @@ const METADATA_MAX: u64 = 1 << 20;
 pub(crate) enum Origin<'a> {
     /// A seed, whose paths have this prefix. An instance needs it, so it may use the disk reserve.
     Seed(&'a Path),
-    /// Another node. The archive may contain device nodes, and another archive may follow it.
+    /// Another node. The archive may contain device nodes or be a [`delta`], and another may follow it.
     Move,
 }
 
@@ -200,6 +201,10 @@ impl Member {
         input: &mut dyn Read,
         writer: &mut Writer<'_>,
     ) -> io::Result<()> {
+        let is_delta = |keyword| self.record(keyword).filter(|_| origin == Origin::Move);
+        if is_delta(delta::REMOVE).is_some() {
+            return if_present(writer.remove(path)).map(drop);
+        }
         create_parents(path, attributes, writer)?;
 
         let device = |kind| {
@@ -225,12 +230,21 @@ impl Member {
             _ => return Err(invalid("the file type is not supported")),
         };
 
+        let patched_size = is_delta(delta::PATCH);
+        let may_exist = kind == Kind::Directory || patched_size.is_some();
         let inode = match if_present(writer.tree.pin(path))? {
-            Some(inode) if kind == Kind::Directory && inode.kind()? == kind => inode,
+            Some(inode) if may_exist && inode.kind()? == kind => inode,
             Some(_) | None => writer.create(path, &kind)?,
         };
 
-        if kind == Kind::File {
+        if let Some(size) = patched_size {
+            patch(
+                &inode,
+                parse(size).ok_or_else(|| malformed(()))?,
+                input,
+                writer,
+            )?;
+        } else if kind == Kind::File {
             let stored = self.number("size", self.header.entry_size())?;
             let (size, extents) = self.read_extents(stored, input)?;
             writer.set_content(&inode, size, &extents, |buffer, _| input.read_exact(buffer))?;
@@ -256,23 +270,48 @@ impl Member {
             (stored, vec![(0, stored)])
         };
 
-        let mut extents = Vec::new();
-        let mut end = 0;
-        let mut total = 0;
-        for (offset, length) in map {
-            if offset < end || offset > size || length > size - offset {
-                return Err(malformed(()));
-            }
-            end = offset + length;
-            total += length;
-            extents.push(offset..end);
-        }
-
-        if total != stored {
+        let extents = extents_of(map, size)?;
+        if extents.iter().map(|it| it.end - it.start).sum::<u64>() != stored {
             return Err(malformed(()));
         }
         Ok((size, extents))
     }
+}
+
+/// Applies the map and the pieces of a [`delta::PATCH`].
+fn patch(
+    inode: &Inode,
+    size: u64,
+    input: &mut dyn Read,
+    writer: &mut Writer<'_>,
+) -> io::Result<()> {
+    let extents = extents_of(read_pax_map(input)?, size)?;
+    let file = writer.set_extents(inode, size, &extents)?;
+
+    let mut buffer = chunk_buffer(size.min(delta::PIECE as u64));
+    for (offset, length) in delta::pieces(&extents) {
+        let mut is_changed = [0];
+        input.read_exact(&mut is_changed)?;
+        if is_changed != [0] {
+            input.read_exact(&mut buffer[..length])?;
+            writer.write_at(&file, &buffer[..length], offset)?;
+        }
+    }
+    Ok(())
+}
+
+/// Checks that a map ascends within a file of `size` bytes.
+fn extents_of(map: SparseMap, size: u64) -> io::Result<Vec<Range<u64>>> {
+    let mut extents = Vec::new();
+    let mut end = 0;
+    for (offset, length) in map {
+        if offset < end || offset > size || length > size - offset {
+            return Err(malformed(()));
+        }
+        end = offset + length;
+        extents.push(offset..end);
+    }
+    Ok(extents)
 }
 
 /// The offsets and lengths of a sparse file's data.

@@ -34,7 +34,7 @@ use super::{ByteCounter, CopyError, Usage, check_canceled, disk_space, usage};
 pub(crate) const DIR: &str = "staging";
 
 /// The coarsest timestamp granularity of a file system, in nanoseconds.
-const SLACK: i128 = 2 * NANOS_PER_SECOND;
+pub(super) const SLACK: i128 = 2 * NANOS_PER_SECOND;
 
 /// The number of files after which a pass flushes the whole file system instead of each file.
 const SYNCFS_THRESHOLD: u32 = 1000;
@@ -258,7 +258,6 @@ impl Staging {
         self.check_space(cancel)?;
 
         let tree = self.dir.join("data");
-        let disk = rustix::fs::statfs(&self.live).map_err(io::Error::from)?;
         let mut mirror = Mirror {
             walk: Walk::new(&self.live, start)?,
             skipped: self.logged.as_ref().map(|(path, _)| &**path),
@@ -269,7 +268,7 @@ impl Staging {
             method: self.method,
             writers,
             copied,
-            has_writeback: disk.f_type != TMPFS_MAGIC,
+            has_writeback: has_writeback(&self.live)?,
             flushes: 0,
             flushed_until: i128::MIN,
         };
@@ -341,6 +340,10 @@ impl Staging {
 /// Returns the wall-clock time in nanoseconds, rounded up so that no existing ctime is later.
 pub(crate) fn now() -> i128 {
     (i128::from(Clock::wall().0) + 1) * 1_000_000
+}
+
+pub(super) fn has_writeback(tree: &Path) -> io::Result<bool> {
+    Ok(rustix::fs::statfs(tree)?.f_type != TMPFS_MAGIC)
 }
 
 /// The state of one pass.

@@ -467,3 +467,70 @@ fn an_online_backup_is_refused_for_layouts_that_it_could_miss() {
         );
     }
 }
+
+impl Sandbox {
+    /// Sends one round of a move to `copy`, and returns its size.
+    fn send(&self, delta: &mut delta::Delta, is_last: bool) -> usize {
+        let mut tar = Vec::new();
+        if !is_last {
+            delta.flush(&self.path("live")).unwrap();
+        }
+        delta.write(&self.path("live"), is_last, &mut tar).unwrap();
+
+        let cancel = CancellationToken::new();
+        extract::extract(&mut &tar[..], &self.path("copy"), Origin::Move, &cancel).unwrap();
+        tar.len()
+    }
+}
+
+#[test]
+fn the_rounds_of_a_move_follow_random_changes() {
+    const CHANGES: [&str; 14] = [
+        "head -c 70000 /dev/urandom >$a",
+        "echo x | dd of=$a bs=5000 seek=9 conv=notrunc",
+        "truncate -s 20000 $a",
+        "truncate -s 2M $a",
+        "fallocate -p -o 4096 -l 40960 $a",
+        "rm -r $a",
+        "mkdir $a",
+        "mv -T $a $b",
+        "ln -fT $a $b",
+        "ln -sfT $b $a",
+        "mv -T $a t; mv -T $b $a; mv -T t $b",
+        "chmod 751 $a",
+        "touch -hd @5 $a",
+        "cp -T $a t; mv -T t $a",
+    ];
+    let paths = ["a", "b", "c", "a/a", "a/b", "b/a", "dir/plain", "twin"];
+    for seed in 0..10 {
+        let mut rng = maelstrom_base::rng::Rng::from_seed(seed);
+        let mut pick = |all: &[&'static str]| all[rng.below(all.len() as u64) as usize];
+        let sandbox = Sandbox::filled();
+        let mut delta = delta::Delta::default();
+        for round in 0..5 {
+            let changes = [(); 15]
+                .map(|()| format!("a={} b={}; {}", pick(&paths), pick(&paths), pick(&CHANGES)));
+            sandbox.sh(&format!("cd live; set +e; {}; :", changes.join("; ")));
+            sandbox.send(&mut delta, round == 4);
+            assert_eq!(
+                sandbox.describe("live"),
+                sandbox.describe("copy"),
+                "{seed}: {changes:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_move_sends_only_the_pieces_that_have_changed() {
+    let sandbox = Sandbox::new();
+    sandbox.sh("cd live; head -c 4M /dev/urandom >table; cp table idle");
+    sandbox.settle();
+    let mut delta = delta::Delta::default();
+    assert!(sandbox.send(&mut delta, false) > 8 << 20);
+
+    // The size and the modification time stay the same.
+    sandbox.sh("cd live; echo x | dd of=table bs=1M seek=2 conv=notrunc; touch -r idle table");
+    assert!(sandbox.send(&mut delta, true) < 2 * delta::PIECE);
+    sandbox.assert_copy("copy");
+}

@@ -115,11 +115,34 @@ impl<'a> Writer<'a> {
                 }
             }
 
-            self.begin_write(length)?;
-            file.write_all_at(new, offset)?;
+            self.write_at(&file, new, offset)?;
         }
 
         self.ensure_hole(&file, position..size.min(old_size))
+    }
+
+    /// Sets a file to `size` bytes, with holes outside the ascending `extents`. Returns it for
+    /// [`Self::write_at`].
+    pub(super) fn set_extents(
+        &mut self,
+        inode: &Inode,
+        size: u64,
+        extents: &[Range<u64>],
+    ) -> io::Result<File> {
+        let file = inode.open(OFlags::RDWR)?;
+        file.set_len(size)?;
+
+        let mut position = 0;
+        for extent in extents.iter().chain([&(size..size)]) {
+            self.ensure_hole(&file, position..extent.start.min(inode.stat.size))?;
+            position = extent.end;
+        }
+        Ok(file)
+    }
+
+    pub(super) fn write_at(&mut self, file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.begin_write(bytes.len())?;
+        file.write_all_at(bytes, offset)
     }
 
     /// Empties a file, and returns it for writing.

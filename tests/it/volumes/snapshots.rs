@@ -24,6 +24,7 @@ mod failover;
 mod fencing;
 mod freeze;
 mod maintenance;
+mod moves;
 mod offsite;
 mod online_backup;
 mod pitr;

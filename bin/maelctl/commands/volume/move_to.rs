@@ -21,11 +21,11 @@ const PROGRESS_EVERY: u32 = 10;
 
 #[derive(Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  maelctl volume move pgdata node2\n  maelctl volume rm pgdata --on node1    # delete the stale copy after the move\n",
-    after_help = "Components that mount the volume are stopped during the move, and their other volumes \
-        move with them. Requests and other events for the stopped components are queued while the volume is \
-        copied. If the move fails, the components restart on the original node. A stale copy of the volume \
-        stays on the original node; a later move or restore to that node saves it as a snapshot and replaces it."
+    before_help = "Examples:\n  maelctl volume move pgdata node2\n",
+    after_help = "The volume is copied while it is in use. The components that mount it then stop until the \
+        rest is copied, and their other volumes move with them. Their requests and other events are queued \
+        meanwhile. If the move fails, they go on running on the original node. That node keeps a stale copy, \
+        and removes it after a day if it is unchanged and the volume has a newer snapshot."
 )]
 pub(crate) struct Args {
     /// Name of the volume
@@ -41,7 +41,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let Args { volume, to, .. } = args;
     let prompt = format!(
-        "Move volume {volume} to node {to}? Components that mount it, and the services that run beside them, are stopped during the copy."
+        "Move volume {volume} to node {to}? Components that mount it, and the services that run beside them, are stopped while the last changes are copied."
     );
     context.require_confirmation(&prompt, args.confirm.yes)?;
     let moved = move_volume(volume, to, context).await?;
@@ -93,7 +93,7 @@ pub(crate) async fn move_volume(
 
     let volumes = finished.volumes.join(" ");
     context.print_status(&format!(
-        "a stale copy of the volume remains on node {from}; delete it with `maelctl volume rm {volumes} --on {from}`"
+        "node {from} keeps a stale copy for a day; to free its space sooner, run `maelctl volume rm {volumes} --on {from}`"
     ));
     Ok(finished)
 }
@@ -111,14 +111,16 @@ async fn watch(
 
     loop {
         let text = match &view.state {
-            Open::Known(MoveState::Preparing) => format!("preparing node {}", view.to),
+            Open::Known(MoveState::Preparing) if view.bytes.is_none() => {
+                format!("preparing node {}", view.to)
+            }
             Open::Known(MoveState::Stopping) if view.components.is_empty() => String::new(),
             Open::Known(MoveState::Stopping) => format!("stopping {}", view.components.join(", ")),
-            Open::Known(MoveState::Copying) if !bar.is_hidden() => {
+            Open::Known(MoveState::Preparing | MoveState::Copying) if !bar.is_hidden() => {
                 bar.set_position(view.bytes.unwrap_or_else(|| bar.position()));
                 String::new()
             }
-            Open::Known(MoveState::Copying) => {
+            Open::Known(MoveState::Preparing | MoveState::Copying) => {
                 copy_polls += 1;
                 match view.bytes {
                     Some(bytes) if copy_polls % PROGRESS_EVERY == 1 => {

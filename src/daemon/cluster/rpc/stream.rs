@@ -71,6 +71,9 @@ pub(crate) struct VolumeOffer {
     pub(crate) from: NodeId,
     /// Volume names with their move sequence numbers.
     pub(crate) volumes: BTreeMap<String, u64>,
+    /// The number of rounds before the writers stop.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) rounds_ahead: Option<u8>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

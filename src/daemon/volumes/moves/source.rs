@@ -18,12 +18,12 @@ use maelstrom_observe::events::Subject;
 use maelstrom_registry::rows::node_bindings::VolumeGroup;
 use maelstrom_registry::rows::volume_moves::{self, MoveSequenceNumbers};
 use maelstrom_runtime::VolumeWriter;
-use maelstrom_runtime::docker::CopyError;
+use maelstrom_runtime::docker::{CopyError, Export, Round};
 use tokio::io::AsyncWrite;
 use tokio::sync::oneshot;
 use tracing::Instrument as _;
 
-use super::{MoveError, POLL_INTERVAL, read_frame, repair, write_frame};
+use super::{MoveError, POLL_INTERVAL, read_frame, repair, stale_copies, write_frame};
 use crate::agent::Agent;
 use crate::cluster::rpc::frames::{FRAME_MAX, FrameReader, FrameStream};
 use crate::cluster::rpc::stream::{StreamRequest, VolumeOffer};
@@ -36,6 +36,9 @@ const REMOVE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Timeout for the target to pull images and to save its stale copies, which may be large.
 const PREPARE_TIMEOUT: Duration = Duration::from_hours(6);
+
+/// The rounds before the writers stop: the whole volume, and what has changed during that.
+const ROUNDS_AHEAD: u8 = 2;
 
 /// Starts moving a group of volumes off this node in a background task.
 ///
@@ -104,10 +107,13 @@ impl VolumeManager {
         };
 
         match result {
-            Ok(()) => note(
-                EventKind::Moved,
-                format!("volume {volumes} moved to node {target}"),
-            ),
+            Ok(()) => {
+                note(
+                    EventKind::Moved,
+                    format!("volume {volumes} moved to node {target}"),
+                );
+                stale_copies::mark(self, &group.volumes).await;
+            }
             Err(problem) => {
                 // The move controller retries a failed repair.
                 if let Err(error) = repair(&self.context, &problem.to_string()).await {
@@ -148,9 +154,18 @@ impl VolumeManager {
         }
 
         let at_target = |cause| MoveError::OnNode(target.to_owned(), Box::new(cause));
+        let receives_ahead = {
+            let status = self.context.view.status();
+            status
+                .nodes
+                .get(&to.node)
+                .is_some_and(|it| it.receives_ahead)
+        };
+        let rounds_ahead = receives_ahead.then_some(ROUNDS_AHEAD);
         let offer = StreamRequest::Volumes(VolumeOffer {
             from: self.context.me.node,
             volumes: numbers.clone(),
+            rounds_ahead,
         });
         let stream = offer.send(&self.context.cluster.transport, to).await;
         let mut stream = FrameStream::from(stream.map_err(MoveError::Io).map_err(at_target)?);
@@ -158,31 +173,27 @@ impl VolumeManager {
         let prepared = within(PREPARE_TIMEOUT, "preparing the target node", prepared).await;
         prepared.map_err(at_target)?;
 
-        self.advance(numbers.clone(), Stage::Preparing, target)
-            .await?;
-        tracing::info!("the target is prepared; stopping the writers and copying");
-        let mut response = pin!(read_response(&mut stream.receive));
-        let sent = async {
-            until_unused(&self.agent, &numbers).await?;
-            self.send(&names, &mut stream.send).await
-        };
-        tokio::select! {
-            biased;
-            sent = sent => match sent {
-                Ok(()) => {}
-                // If the target closed the stream, prefer its error message.
-                Err(problem) => return Err(match tokio::time::timeout(POLL_INTERVAL, response).await {
-                    Ok(Err(cause)) => at_target(cause),
-                    Ok(Ok(())) | Err(_) => problem,
-                }),
-            },
-            early = &mut response => {
-                return Err(at_target(early.err().unwrap_or(MoveError::EarlyResponse)));
-            }
+        let export = Export::default();
+        for _ in 0..rounds_ahead.unwrap_or(0) {
+            let sent = self.send(&names, &export, Round::Ahead, &mut stream.send);
+            await_round(sent, &mut stream.receive, target).await?;
         }
 
-        let kept = within(STEP_TIMEOUT, "flushing volume data to disk", response).await;
-        kept.map_err(at_target)?;
+        // A count of zero tells clients that the writers are stopping.
+        self.sending.send_modify(|(_, sent)| *sent = 0);
+        self.advance(numbers.clone(), Stage::Preparing, target)
+            .await?;
+        tracing::info!("the target is prepared; stopping the writers and copying the rest");
+        let sent = async {
+            until_unused(&self.agent, &numbers).await?;
+            let round = if receives_ahead {
+                Round::Last
+            } else {
+                Round::Whole
+            };
+            self.send(&names, &export, round, &mut stream.send).await
+        };
+        await_round(sent, &mut stream.receive, target).await?;
         Ok(numbers)
     }
 
@@ -200,9 +211,11 @@ impl VolumeManager {
     async fn send(
         &self,
         names: &[String],
+        export: &Export,
+        round: Round,
         to: &mut (impl AsyncWrite + Unpin),
     ) -> Result<(), MoveError> {
-        let archive = self.agent.copier()?.export(names).await?;
+        let archive = self.agent.copier()?.export(names, export, round).await?;
         let mut archive = pin!(archive.map_err(MoveError::Copy));
 
         let what = "reading volume data";
@@ -219,6 +232,33 @@ impl VolumeManager {
     fn own_name(&self) -> String {
         self.context.node_bindings().name(self.context.me.node)
     }
+}
+
+/// Waits until a round is `sent`, and node `target` has made it durable.
+async fn await_round(
+    sent: impl Future<Output = Result<(), MoveError>>,
+    receive: &mut FrameReader,
+    target: &str,
+) -> Result<(), MoveError> {
+    let at_target = |cause| MoveError::OnNode(target.to_owned(), Box::new(cause));
+    let mut response = pin!(read_response(receive));
+    tokio::select! {
+        biased;
+        sent = sent => match sent {
+            Ok(()) => {}
+            // If the target closed the stream, prefer its error message.
+            Err(problem) => return Err(match tokio::time::timeout(POLL_INTERVAL, response).await {
+                Ok(Err(cause)) => at_target(cause),
+                Ok(Ok(())) | Err(_) => problem,
+            }),
+        },
+        early = &mut response => {
+            return Err(at_target(early.err().unwrap_or(MoveError::EarlyResponse)));
+        }
+    }
+
+    let kept = within(STEP_TIMEOUT, "flushing volume data to disk", response).await;
+    kept.map_err(at_target)
 }
 
 /// The sequence number of each volume's last move.

@@ -114,19 +114,37 @@ impl VolumeManager {
         displace(self, &leftovers).await?;
         write_frame(&mut stream.send, &[]).await?;
 
-        let first = read_frame(&mut stream.receive);
-        let first = within(STEP_TIMEOUT, "stopping the instances", first).await?;
-        self.until_known(offer, |last, number| last.may_write(me, number))
-            .await?;
-        self.check_absent(&names, &leftovers).await?;
+        let mut import = None;
+        for rounds_left in (0..=offer.rounds_ahead.unwrap_or(0)).rev() {
+            let first = read_frame(&mut stream.receive);
+            let first = within(STEP_TIMEOUT, "waiting for the source node", first).await?;
+            // The earlier rounds only fill a private directory.
+            if rounds_left == 0 {
+                self.until_known(offer, |last, number| last.may_write(me, number))
+                    .await?;
+            }
 
-        let (frames, mut archive) = mpsc::channel(FRAME_BUFFER_CAPACITY);
-        let archive = futures_util::stream::poll_fn(move |task| archive.poll_recv(task));
-        let archive = StreamReader::new(archive.map(std::io::Result::Ok));
-        let import = copier.import(&names, archive).map_err(MoveError::Copy);
-        let (imported, ()) =
-            tokio::try_join!(import, forward_frames(first, &mut stream.receive, frames))?;
-        Ok(copier.keep(imported).await?)
+            let pending = if let Some(pending) = import.take() {
+                pending
+            } else {
+                self.check_absent(&names, &leftovers).await?;
+                copier.begin_import(&names).await?
+            };
+            let (frames, mut archive) = mpsc::channel(FRAME_BUFFER_CAPACITY);
+            let archive = futures_util::stream::poll_fn(move |task| archive.poll_recv(task));
+            let archive = StreamReader::new(archive.map(std::io::Result::Ok));
+            let filled = copier.import(pending, archive).map_err(MoveError::Copy);
+            let (filled, ()) =
+                tokio::try_join!(filled, forward_frames(first, &mut stream.receive, frames))?;
+
+            if rounds_left == 0 {
+                copier.keep(filled).await?;
+            } else {
+                import = Some(filled);
+                write_frame(&mut stream.send, &[]).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Waits until `check` holds for the rows of all volumes.

@@ -101,6 +101,11 @@ impl Target {
         self.dir.with_extension("pending")
     }
 
+    fn flush(&self) -> Result<(), CopyError> {
+        let flushed = rustix::fs::syncfs(File::open(&self.dir)?);
+        flushed.map_err(|error| CopyError::Flush(error.into()))
+    }
+
     fn exchange(&self) -> io::Result<()> {
         let tree = self.dir.join("data");
         if !self.sentinel().exists() || !tree.symlink_metadata().is_ok_and(|tree| tree.is_dir()) {
@@ -157,21 +162,20 @@ impl VolumeCopier {
         Ok(others.map(|volume| volume.name).collect())
     }
 
-    /// Begins an import, and fills it with the output of [`Self::export`] for the same names.
+    /// Applies one round of [`Self::export`] for the same names to an import, and flushes it.
     ///
     /// # Errors
     /// An archive is damaged, or the disk has no spare space.
     pub async fn import(
         &self,
-        names: &[String],
+        import: PendingImport,
         archives: impl AsyncRead + Unpin + Send + 'static,
     ) -> Result<PendingImport, CopyError> {
-        let import = self.begin_import(names).await?;
-        let names = names.to_vec();
         consume(archives, move |input, cancel| {
-            for name in names {
-                extract(input, &import.dir(&name).join("data"), Origin::Move, cancel)?;
+            for target in import.targets.values() {
+                extract(input, &target.dir.join("data"), Origin::Move, cancel)?;
             }
+            import.targets.values().try_for_each(Target::flush)?;
             Ok(import)
         })
         .await
@@ -395,10 +399,7 @@ impl VolumeCopier {
 
 /// Flushes the new trees, and exchanges all of them or none.
 fn commit(targets: &[Target], cancel: &CancellationToken) -> Result<(), CopyError> {
-    for target in targets {
-        let flushed = rustix::fs::syncfs(File::open(&target.dir)?);
-        flushed.map_err(|error| CopyError::Flush(error.into()))?;
-    }
+    targets.iter().try_for_each(Target::flush)?;
 
     let _guard = EXCHANGE.lock();
     check_canceled(cancel)?;
