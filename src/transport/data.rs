@@ -78,7 +78,7 @@ impl DataStream {
 #[derive(Debug)]
 pub(super) struct DataLink {
     pub(super) node: NodeId,
-    /// The connection's kind: `Data` or `Relay`, never `Control`.
+    /// The connection's kind: never `Control`.
     pub(super) kind: ConnectionKind,
     pub(super) connection: PeerConnection,
     usage: Arc<LinkActivity>,
@@ -100,6 +100,21 @@ pub(super) async fn open(
 
     // Boxed, or every request would allocate and copy the state of a dial and a relay search.
     Box::pin(open_slow(inner, node, address, deadline)).await
+}
+
+/// Opens a stream with a large window if the node has a direct link, or else like [`open`].
+pub(super) async fn open_bulk(
+    inner: &Arc<Inner>,
+    node: NodeId,
+    address: SocketAddr,
+    deadline: Duration,
+) -> Result<DataStream, DialError> {
+    let is_direct = inner.table.lock().current(node).is_some();
+    let opened = Box::pin(open_direct(inner, node, ConnectionKind::Bulk, address));
+    if is_direct && let Ok(Ok(stream)) = tokio::time::timeout(deadline, opened).await {
+        return Ok(stream);
+    }
+    open(inner, node, address, deadline).await
 }
 
 async fn open_slow(
@@ -217,7 +232,11 @@ pub(super) fn dials(inner: &Inner, node: NodeId, kind: ConnectionKind) -> Arc<Di
 
 /// Cancels all dials to a node that is known to be gone.
 pub(super) fn cancel_dials(inner: &Inner, node: NodeId) {
-    for kind in [ConnectionKind::Data, ConnectionKind::Relay] {
+    for kind in [
+        ConnectionKind::Data,
+        ConnectionKind::Bulk,
+        ConnectionKind::Relay,
+    ] {
         let dials = dials(inner, node, kind);
         // Clear the unreachable flag: if the node returns, it is a new process or on a different
         // network.
@@ -321,7 +340,9 @@ pub(super) fn register(
     // Set the stream limit here, because the accepting side learns the connection kind only from
     // the handshake.
     let mut streams = match kind {
-        ConnectionKind::Control | ConnectionKind::Data => settings::DATA_STREAMS_OPEN,
+        ConnectionKind::Control | ConnectionKind::Data | ConnectionKind::Bulk => {
+            settings::DATA_STREAMS_OPEN
+        }
         ConnectionKind::Relay => settings::RELAYED_OPEN,
     };
     let max = streams * settings::STREAMS_GROWTH;

@@ -405,7 +405,11 @@ impl Inner {
         incoming: quinn::Incoming,
     ) -> Result<Option<(PeerConnection, PeerInfo, ConnectionKind)>, DialError> {
         let started_at = (self.clock)();
-        let accepted = if settings::is_data_cid(&incoming.orig_dst_cid()) {
+        let is_bulk = settings::is_bulk_cid(&incoming.orig_dst_cid());
+        let accepted = if is_bulk {
+            let config = Arc::clone(&self.configs.lock().bulk_server);
+            incoming.accept_with(config)
+        } else if settings::is_data_cid(&incoming.orig_dst_cid()) {
             let config = Arc::clone(&self.configs.lock().data_server);
             incoming.accept_with(config)
         } else {
@@ -419,6 +423,7 @@ impl Inner {
             .and_then(|any| any.downcast::<HandshakeData>().ok());
         let protocol = handshake.and_then(|handshake| handshake.protocol);
         let kind = match protocol.as_deref() {
+            Some(ALPN_DATA) if is_bulk => ConnectionKind::Bulk,
             Some(ALPN_DATA) => ConnectionKind::Data,
             Some(ALPN_RELAY) => ConnectionKind::Relay,
             Some(ALPN_JOIN) => {

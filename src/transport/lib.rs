@@ -537,6 +537,19 @@ impl Transport {
         data::open(&self.0, node, address, deadline).await
     }
 
+    /// Like [`Self::open_data`], for a transfer that should fill a distant link.
+    ///
+    /// # Errors
+    /// The connection could not be established.
+    pub async fn open_bulk(
+        &self,
+        node: NodeId,
+        address: SocketAddr,
+        deadline: Duration,
+    ) -> Result<DataStream, DialError> {
+        data::open_bulk(&self.0, node, address, deadline).await
+    }
+
     /// The next stream that a peer has opened, or has relayed for a third node.
     pub async fn accept_data(&self) -> Option<(NodeId, DataStream)> {
         self.0.data_arrived.lock().await.recv().await

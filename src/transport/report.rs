@@ -102,6 +102,8 @@ pub enum ConnectionKind {
     Control,
     /// Streams of forwarded requests.
     Data,
+    /// Streams of volumes, snapshots, images and `exec` sessions. To an earlier version it is a data connection.
+    Bulk,
     /// Streams and calls relayed on behalf of a third node.
     Relay,
 }

@@ -38,6 +38,10 @@ pub(super) const STREAMS_GROWTH: u32 = 8;
 /// that a client is slow to read is buffered here, for each of its requests.
 const STREAM_WINDOW: u32 = 256 << 10;
 
+/// The stream window of a bulk connection, which allows 400 MB/s at a round trip of 20 ms. quinn has one
+/// size per connection, and requests cannot afford this one.
+const BULK_STREAM_WINDOW: u32 = 8 << 20;
+
 /// Flow control window of all streams of a connection, in each direction.
 const WINDOW: u32 = 4 << 20;
 
@@ -88,6 +92,9 @@ const ID_LENGTH: usize = 8;
 /// a connection's thread before it knows the protocol. It is a hint and grants nothing.
 const DATA_CID_PREFIX: &[u8] = b"data";
 
+/// Like [`DATA_CID_PREFIX`], for bulk connections, whose windows are also chosen before the handshake.
+const BULK_CID_PREFIX: &[u8] = b"databulk";
+
 /// Capacity of the cache that deduplicates log lines. The oldest entry is evicted first.
 const LOG_LINES_MAX: usize = 256;
 
@@ -106,8 +113,10 @@ const KEEP_ALIVE: Duration = Duration::from_secs(25);
 pub(super) struct QuicConfigs {
     pub(super) server: quinn::ServerConfig,
     pub(super) data_server: Arc<quinn::ServerConfig>,
+    pub(super) bulk_server: Arc<quinn::ServerConfig>,
     control: quinn::ClientConfig,
     data: quinn::ClientConfig,
+    bulk: quinn::ClientConfig,
     relay: quinn::ClientConfig,
 }
 
@@ -123,6 +132,8 @@ impl QuicConfigs {
         server.transport_config(Arc::new(transport(CONTROL_IDLE_TIMEOUT, None)));
         let mut data_server = server.clone();
         data_server.transport_config(Arc::new(data_transport(CONTROL_IDLE_TIMEOUT, None)));
+        let mut bulk_server = server.clone();
+        bulk_server.transport_config(Arc::new(bulk_transport(CONTROL_IDLE_TIMEOUT, None)));
 
         let mut control = quinn::ClientConfig::new(trust.client(ALPN_CONTROL, Arc::clone(&clock))?);
         control.transport_config(Arc::new(transport(CONTROL_IDLE_TIMEOUT, Some(KEEP_ALIVE))));
@@ -133,14 +144,23 @@ impl QuicConfigs {
         let mut relay = quinn::ClientConfig::new(trust.client(ALPN_RELAY, clock)?);
         relay.transport_config(streams);
         for config in [&mut data, &mut relay] {
-            config.initial_dst_cid_provider(Arc::new(data_cid));
+            config.initial_dst_cid_provider(Arc::new(|| prefixed_cid(DATA_CID_PREFIX)));
         }
+
+        let mut bulk = data.clone();
+        bulk.transport_config(Arc::new(bulk_transport(
+            DATA_LIVENESS_TIMEOUT,
+            Some(DATA_KEEP_ALIVE),
+        )));
+        bulk.initial_dst_cid_provider(Arc::new(|| prefixed_cid(BULK_CID_PREFIX)));
 
         Ok(Self {
             server,
             data_server: Arc::new(data_server),
+            bulk_server: Arc::new(bulk_server),
             control,
             data,
+            bulk,
             relay,
         })
     }
@@ -150,18 +170,23 @@ impl QuicConfigs {
         match kind {
             ConnectionKind::Control => self.control.clone(),
             ConnectionKind::Data => self.data.clone(),
+            ConnectionKind::Bulk => self.bulk.clone(),
             ConnectionKind::Relay => self.relay.clone(),
         }
     }
 }
 
-fn data_cid() -> ConnectionId {
+fn prefixed_cid(prefix: &[u8]) -> ConnectionId {
     let random = RandomCidGenerator(SystemRandom::new()).generate_cid();
-    ConnectionId::new(&[DATA_CID_PREFIX, &random[..]].concat())
+    ConnectionId::new(&[prefix, &random[..]].concat())
 }
 
 pub(super) fn is_data_cid(id: &ConnectionId) -> bool {
     id.starts_with(DATA_CID_PREFIX)
+}
+
+pub(super) fn is_bulk_cid(id: &ConnectionId) -> bool {
+    id.starts_with(BULK_CID_PREFIX)
 }
 
 fn transport(idle: Duration, keep_alive: Option<Duration>) -> TransportConfig {
@@ -190,6 +215,14 @@ fn data_transport(idle: Duration, keep_alive: Option<Duration>) -> TransportConf
     config
         .mtu_discovery_config(Some(discovery))
         .congestion_controller_factory(Arc::new(cubic));
+    config
+}
+
+fn bulk_transport(idle: Duration, keep_alive: Option<Duration>) -> TransportConfig {
+    let mut config = data_transport(idle, keep_alive);
+    config
+        .stream_receive_window(VarInt::from_u32(BULK_STREAM_WINDOW))
+        .send_window(2 * u64::from(BULK_STREAM_WINDOW));
     config
 }
 

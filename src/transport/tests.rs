@@ -257,6 +257,28 @@ async fn stream_limit_does_not_mark_peer_unreachable() {
 }
 
 #[tokio::test]
+async fn a_bulk_stream_has_megabytes_in_flight_in_both_directions() {
+    let (one, _one) = node(1);
+    let (two, _two) = node(2);
+    one.dial(two.local_addr(), TEST_TIMEOUT)
+        .await
+        .expect("a link");
+
+    let exchange = async {
+        let opened = one.open_bulk(NodeId(2), two.local_addr(), TEST_TIMEOUT);
+        let (_unread, mut send) = opened.await.expect("a stream").into_halves();
+        let data = vec![0; 4 << 20];
+        send.write_all(&data).await.expect("written");
+        let (_, stream) = two.accept_data().await.expect("a stream");
+        let (_unread, mut send) = stream.into_halves();
+        send.write_all(&data).await.expect("written");
+    };
+    tokio::time::timeout(TEST_TIMEOUT, exchange)
+        .await
+        .expect("no write waits for a reader");
+}
+
+#[tokio::test]
 async fn data_connections_discover_jumbo_frames_in_both_directions() {
     let (one, _one) = node(1);
     let (two, _two) = node(2);

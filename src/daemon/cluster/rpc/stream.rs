@@ -99,7 +99,7 @@ impl StreamRequest {
 
     /// Opens a stream to a node and sends this request.
     pub(crate) async fn send(&self, transport: &Transport, to: Peer) -> io::Result<PeerStream> {
-        let opened = transport.open_data(to.node, to.address, OPEN_TIMEOUT).await;
+        let opened = transport.open_bulk(to.node, to.address, OPEN_TIMEOUT).await;
         let (receive, send) = opened.map_err(io::Error::other)?.into_halves();
         self.send_on(PeerStream { send, receive }).await
     }
