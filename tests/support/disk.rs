@@ -54,6 +54,14 @@ impl SmallDisk {
         Self(at.to_owned())
     }
 
+    /// Makes writes below `at` fail with `EROFS`, as after a file system has met errors.
+    pub fn read_only(at: &Path) -> Self {
+        let mut mount = Command::new("mount");
+        let status = mount.args(["-o", "bind,ro"]).args([at, at]).status();
+        assert!(status.expect("mount runs").success(), "cannot mount");
+        Self(at.to_owned())
+    }
+
     /// Mounts a new file system of type `kind`, such as `xfs`, from a sparse file of `size`.
     pub fn format(at: &Path, kind: &str, size: &str) -> Self {
         // The loop device keeps the deleted file until it is unmounted.

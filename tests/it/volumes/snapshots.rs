@@ -166,6 +166,11 @@ impl Fleet {
         self.disks.push(SmallDisk::format(&at, kind, size));
     }
 
+    /// Makes the disk of a host's volumes fail, until the result is dropped.
+    fn break_volumes(&self, host: usize) -> SmallDisk {
+        SmallDisk::read_only(&self.machines.engines[host].volumes())
+    }
+
     /// A file of the [`RESTIC`] script on a host.
     fn restic_file(&self, host: usize, name: &str) -> PathBuf {
         self.dir.path().join(format!("bin{host}/{name}"))

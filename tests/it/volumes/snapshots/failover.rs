@@ -262,3 +262,44 @@ fn a_takeover_without_an_image_is_a_problem_and_gives_up_no_writes() {
     assert_eq!(fleet.await_ready("shop-db"), home);
     fleet.await_failover("not ready, because no eligible node");
 }
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn a_project_leaves_a_failed_disk_for_a_good_one_with_the_changes_made_in_its_sleep() {
+    let fleet = Fleet::start("bad-disks", 3);
+    deployed(&fleet, "--failover 1m --idle 2s");
+    fleet.await_failover("asleep and saved");
+    let home = (0..3).find(|host| fleet.volume_dir(*host, "shop_rows").exists());
+    let home = home.expect("a home");
+    let (broken, good) = ((home + 1) % 3, (home + 2) % 3);
+
+    let offers = || {
+        fleet
+            .node(home)
+            .log()
+            .matches("published a failover offer")
+            .count()
+    };
+    let before = offers();
+    fleet.write(home, "shop_rows", "imported");
+    fleet.snapshot(home, "shop_rows");
+    fleet.until("the point is withdrawn and replaced", || {
+        offers() >= before + 2
+    });
+    fleet.await_failover("asleep and saved");
+
+    let _disks = [broken, home].map(|host| fleet.break_volumes(host));
+    let plan = fleet.ok(good, &format!("volume restore --from n{home} --dry-run"));
+    assert_has(&plan, &["their disk fails", &format!("to node n{good}")]);
+
+    fleet.node(good).ask("shop-web", "/");
+    fleet.await_failover("pending");
+    std::thread::sleep(Duration::from_mins(1));
+    fleet.until("the project has failed over", || {
+        fleet
+            .run(good, "events")
+            .1
+            .contains(&format!("to node n{good} with recovery point"))
+    });
+    assert_eq!(fleet.read(good, "shop-db"), "imported");
+}

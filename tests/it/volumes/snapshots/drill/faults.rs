@@ -3,7 +3,7 @@
 //! At most one host may run the project, and what `status` has promised before a fault must come true.
 //! Consecutive seeds go through all faults and pairs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
@@ -15,6 +15,7 @@ use maelstrom_base::time::Wall;
 use serde_json::json;
 
 use super::{Drill, Fleet, begin_drill, parameter};
+use crate::support::disk::SmallDisk;
 use crate::support::engine::IMAGE;
 use crate::support::image_registry::ImageRegistry;
 use crate::support::netns::SWITCH;
@@ -29,31 +30,42 @@ const SETTLED: Duration = Duration::from_secs(75);
 enum Fault {
     DeadRegistry,
     CordonedStandbys,
+    BrokenStandby,
+    DeadVolumes,
     HungDocker,
     DeadDocker,
     FullDisk,
     DeadDaemon,
     Partition,
     PowerCut,
+    SecondPowerCut,
 }
 
 use Fault::{
-    CordonedStandbys, DeadDaemon, DeadDocker, DeadRegistry, FullDisk, HungDocker, Partition,
-    PowerCut,
+    BrokenStandby, CordonedStandbys, DeadDaemon, DeadDocker, DeadRegistry, DeadVolumes, FullDisk,
+    HungDocker, Partition, PowerCut, SecondPowerCut,
 };
 
 /// Each fault alone, and each pair that a host can have.
 fn combinations() -> Vec<Vec<Fault>> {
-    let elsewhere = [DeadRegistry, CordonedStandbys];
-    let on_the_home = [HungDocker, DeadDocker, FullDisk, DeadDaemon, Partition];
-    let faults = [&elsewhere[..], &on_the_home, &[PowerCut]].concat();
+    let elsewhere = [DeadRegistry, CordonedStandbys, BrokenStandby];
+    let on_the_home = [
+        DeadVolumes,
+        HungDocker,
+        DeadDocker,
+        FullDisk,
+        DeadDaemon,
+        Partition,
+    ];
+    let power_cuts = [PowerCut, SecondPowerCut];
+    let faults = [&elsewhere[..], &on_the_home, &power_cuts].concat();
 
     let mut all = Vec::new();
     for (index, &first) in faults.iter().enumerate() {
         all.push(vec![first]);
         for &second in &faults[index + 1..] {
             let is_possible = (first, second) != (HungDocker, DeadDocker)
-                && (second != PowerCut || elsewhere.contains(&first));
+                && (!power_cuts.contains(&second) || elsewhere.contains(&first));
             if is_possible {
                 all.push(vec![first, second]);
             }
@@ -118,6 +130,8 @@ fn hosts_with_a_copy(volume_dirs: &[String]) -> BTreeSet<usize> {
 
 /// A project that is ready to fail over from `home`.
 struct Scene {
+    /// The disks that fail, by host. They are repaired before the hosts go.
+    failed_disks: BTreeMap<usize, SmallDisk>,
     drill: Drill,
     registry: Option<ImageRegistry>,
     home: usize,
@@ -167,6 +181,7 @@ impl Scene {
         let running = hosts_with_a_copy(&volume_dirs(&drill.fleet));
         assert_eq!(running, (!is_asleep).then_some(home).into_iter().collect());
         Self {
+            failed_disks: BTreeMap::new(),
             drill,
             registry: Some(registry),
             home,
@@ -206,12 +221,25 @@ impl Scene {
                 }
                 fleet.await_failover("cordoned");
             }
+            BrokenStandby | DeadVolumes => {
+                let host = if fault == DeadVolumes {
+                    home
+                } else {
+                    self.standbys[1]
+                };
+                self.failed_disks.insert(host, fleet.break_volumes(host));
+            }
             HungDocker => fleet.machines.engines[home].signal("STOP"),
             DeadDocker => fleet.machines.engines[home].stop(),
             FullDisk => _ = fleet.disks[home].fill(),
             DeadDaemon => fleet.kill_daemon(home),
             Partition => fleet.machines.hosts.split(&[home], &self.standbys),
             PowerCut => fleet.power_off(home),
+            SecondPowerCut => {
+                fleet.power_off(home);
+                fleet.boot_all();
+                fleet.power_off(home);
+            }
         }
     }
 
@@ -219,7 +247,8 @@ impl Scene {
         let fleet = &mut self.drill.fleet;
         let home = self.home;
         match fault {
-            DeadRegistry | DeadDaemon | PowerCut => {}
+            DeadRegistry | DeadDaemon | PowerCut | SecondPowerCut => {}
+            BrokenStandby | DeadVolumes => self.failed_disks.clear(),
             CordonedStandbys => {
                 for host in self.standbys {
                     fleet.ok(host, &format!("node uncordon n{host}"));
@@ -373,7 +402,7 @@ fn a_project_leaves_a_host_that_is_cut_off_while_its_docker_hangs() {
 #[ignore = "requires root, dockerd, docker-registry, restic and the Debian databases"]
 fn failover_keeps_its_promise_through_one_fault_or_two() {
     let all = combinations();
-    let first = parameter("DRILL_FROM", 6);
+    let first = parameter("DRILL_FROM", 29);
     for seed in first..first + parameter("DRILL_SEEDS", 1) {
         let is_asleep = (seed + seed / all.len() as u32).is_multiple_of(3);
         run(seed, &all[seed as usize % all.len()], is_asleep);
