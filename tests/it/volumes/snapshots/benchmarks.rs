@@ -3,7 +3,7 @@
 
 #![expect(clippy::print_stdout, reason = "reports measurements")]
 
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
@@ -72,57 +72,123 @@ fn measure(fleet: &Fleet, label: &str, line: &str) {
     );
 }
 
+/// Deploys `db` with the tables of pgbench on the volume `data`. Returns its host.
+fn deploy_postgres(fleet: &Fleet, gigabytes: u32) -> usize {
+    let mut volumes = super::host_programs();
+    volumes.push("data:/data".to_owned());
+    let definition = json!({
+        "entrypoint": ["sh", "-c", POSTGRES], "volumes": volumes, "memory": "8GiB",
+        "env": {"PATH": super::postgres_path(), "PGHOST": "127.0.0.1", "PGUSER": "postgres"},
+        "port": 5432, "health": {"command": ["pg_isready"], "interval": "30s"},
+        "stop": {"signal": "SIGINT"}, "start_timeout": "10m",
+    });
+    let host = fleet.deploy_with("db", &definition);
+    // The limit is raised so that a long freeze is reported as a number.
+    fleet.ok(host, "volume set data --every off --max-freeze 5m");
+    // A unit of scale takes 15.7 MB.
+    run_in_postgres(fleet, &format!("pgbench -qi -I dtgp -s {}", gigabytes * 64));
+    host
+}
+
+fn exec(fleet: &Fleet, command: &str) -> Command {
+    let line = format!("exec db -- {command}");
+    let words: Vec<_> = line.split(' ').collect();
+    maelctl::command(&maelctl::address(fleet.node(0)), &words)
+}
+
+fn run_in_postgres(fleet: &Fleet, command: &str) {
+    let (code, text) = outcome(&mut exec(fleet, command));
+    assert_eq!(code, 0, "{command}: {text}");
+}
+
+/// Runs `action` while Postgres gets 200 transactions per second, until it stops.
+fn under_load<T>(fleet: &Fleet, action: impl FnOnce() -> T) -> T {
+    let mut pgbench = exec(fleet, "pgbench -n -c 4 -R 200 -T 86400");
+    pgbench.stdout(Stdio::null()).stderr(Stdio::null());
+    let mut load = pgbench.spawn().expect("maelctl");
+    std::thread::sleep(Duration::from_secs(10));
+    assert!(
+        load.try_wait().expect("a child").is_none(),
+        "the load has ended"
+    );
+
+    let result = action();
+    load.kill().expect("a process");
+    load.wait().expect("a status");
+    result
+}
+
 #[test]
 #[ignore = "requires root, dockerd, restic, XFS, Postgres and 40 GB of disk"]
 fn benchmark_busy_postgres() {
     let gigabytes = parameter("SNAPSHOT_GB", 10);
     for kind in file_systems() {
         let fleet = start(&kind, 3 * gigabytes + 10);
-        let mut volumes = super::host_programs();
-        volumes.push("data:/data".to_owned());
-        let definition = json!({
-            "entrypoint": ["sh", "-c", POSTGRES], "volumes": volumes, "memory": "16GiB",
-            "env": {"PATH": super::postgres_path(), "PGHOST": "127.0.0.1", "PGUSER": "postgres"},
-            "port": 5432, "health": {"command": ["pg_isready"], "interval": "30s"},
-            "stop": {"signal": "SIGQUIT"}, "start_timeout": "10m",
-        });
-        fleet.deploy_with("db", &definition);
-        // The limit is raised so that a long freeze is reported as a number.
-        fleet.ok(0, "volume set data --every off --max-freeze 5m");
-        let exec = |command: &str| -> Command {
-            let line = format!("exec db -- {command}");
-            maelctl::command(
-                &maelctl::address(fleet.node(0)),
-                &line.split(' ').collect::<Vec<_>>(),
-            )
-        };
-        let run = |command: &str| {
-            let (code, text) = outcome(&mut exec(command));
-            assert_eq!(code, 0, "{command}: {text}");
-        };
-        // A unit of scale takes 15.7 MB.
-        run(&format!("pgbench -qi -I dtgp -s {}", gigabytes * 64));
-        let mut load = exec("pgbench -n -c 4 -R 200 -T 86400")
-            .spawn()
-            .expect("maelctl");
+        deploy_postgres(&fleet, gigabytes);
         for round in 1..=parameter("SNAPSHOT_ROUNDS", 10) {
             let label = format!("{kind}, Postgres at 200 tps, snapshot {round}");
-            measure(&fleet, &label, "volume snapshot data");
-            assert!(
-                load.try_wait().expect("a child").is_none(),
-                "the load has ended"
-            );
+            under_load(&fleet, || {
+                rustix::fs::sync();
+                std::fs::write("/proc/sys/vm/drop_caches", "1").expect("a cold cache");
+                measure(&fleet, &label, "volume snapshot data");
+            });
         }
-        load.kill().expect("a process");
-        load.wait().expect("a status");
+
         let label = format!("{kind}, Postgres, restore");
         measure(
             &fleet,
             &label,
             "volume restore data --no-snapshot --yes --timeout 20m",
         );
-        run("pg_amcheck --install-missing postgres");
+        run_in_postgres(&fleet, "pg_amcheck --install-missing postgres");
         println!("{kind}, Postgres: pg_amcheck passed");
+    }
+}
+
+/// The time for which a command leaves Postgres without a ready instance.
+fn outage(fleet: &Fleet, line: &str) -> Duration {
+    let is_ready = || {
+        fleet
+            .node(0)
+            .instances()
+            .iter()
+            .any(|it| it["state"] == "ready")
+    };
+    let mut client = fleet.spawn(0, line);
+    let mut total = Duration::ZERO;
+    let mut last = Instant::now();
+    loop {
+        std::thread::sleep(Duration::from_millis(50));
+        let has_ended = client.try_wait().expect("a child").is_some();
+        let is_up = is_ready();
+        let step = std::mem::replace(&mut last, Instant::now()).elapsed();
+        if !is_up {
+            total += step;
+        } else if has_ended {
+            let output = client.wait_with_output().expect("a status");
+            assert!(output.status.success(), "{output:?}");
+            return total;
+        }
+    }
+}
+
+#[test]
+#[ignore = "requires root, dockerd, restic, Postgres and 30 GB of disk"]
+fn benchmark_postgres_outages() {
+    let fleet = Fleet::start("outages", 2);
+    let host = deploy_postgres(&fleet, parameter("SNAPSHOT_GB", 3));
+    run_in_postgres(&fleet, "psql -c checkpoint");
+    under_load(&fleet, || fleet.snapshot(host, "data"));
+    let freeze = &fleet.snapshots(host, "data")[0]["freeze_ms"];
+    println!("Postgres at 200 tps, snapshot: frozen for {freeze} ms");
+
+    for line in [
+        "restart db --yes".to_owned(),
+        format!("volume move data n{} --yes", 1 - host),
+        "volume restore data --yes --timeout 20m".to_owned(),
+    ] {
+        let time = under_load(&fleet, || outage(&fleet, &line));
+        println!("Postgres at 200 tps, {line}: not ready for {time:.1?}");
     }
 }
 
