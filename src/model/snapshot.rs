@@ -12,6 +12,8 @@ use maelstrom_base::time::Wall;
 use maelstrom_base::wire::known_entries;
 use serde::{Deserialize, Serialize};
 
+use crate::reason::ProgramOutput;
+
 mod policy;
 #[cfg(test)]
 mod tests;
@@ -200,9 +202,9 @@ pub struct ScheduleStatus {
     /// The `max_freeze` at which the last attempt was aborted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exceeded_freeze: Option<Duration>,
-    /// Why the last attempt could not use the online backup of a large Postgres.
+    /// Why the last attempt could not use the online backup of a large Postgres, and what `psql` said.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub online_refusal: Option<String>,
+    pub online_refusal: Option<(String, ProgramOutput)>,
 }
 
 impl ScheduleStatus {
@@ -384,6 +386,14 @@ impl SnapshotHistory {
     /// The latest snapshot, unless the volume was deleted or restored since.
     pub fn current(&self, epoch: u64) -> Option<&Snapshot> {
         self.latest()
+            .filter(|snapshot| snapshot.retired.is_none() && snapshot.epoch == epoch)
+    }
+
+    /// Like [`Self::current`], among those that a project with failover keeps for hours.
+    pub fn lasting(&self, epoch: u64, now: Wall) -> Option<&Snapshot> {
+        let period = |time: Wall| time.0 / 1000 / RECENT_TIERS[1].0.as_secs();
+        self.restore_points()
+            .find(|snapshot| period(snapshot.taken) < period(now))
             .filter(|snapshot| snapshot.retired.is_none() && snapshot.epoch == epoch)
     }
 

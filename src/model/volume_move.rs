@@ -1,7 +1,7 @@
 //! State of a volume's latest move between nodes, and the access it grants each node.
 //!
 //! The *source* persists each stage before acting on it, so it always knows whether it still owns
-//! the volume. The *target* accepts data only after its copy is marked stale, and uses the copy
+//! the volume. The *target* puts data into the volume only after its copy is marked stale, and uses the copy
 //! only after seeing the move complete. Safety does not depend on replication delay, so a move
 //! needs neither a quorum nor a clock.
 //!
@@ -43,9 +43,9 @@ pub struct VolumeMove {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Stage {
-    /// The target checks that it can take the volume, and fetches images. Instances still run.
+    /// The target checks that it can take the volume, and gets images and the data so far. Instances still run.
     Preparing,
-    /// The instances stop, and then the data are copied.
+    /// The instances stop, and then the rest of the data is copied.
     Copying,
     /// The move failed and the volume remains on the source node.
     Failed,

@@ -40,7 +40,14 @@ pub(crate) async fn follow(
         // An unknown state is no outcome, so the wait goes on.
         if matches!(view.state.known(), Some(OperationState::Running) | None) {
             tokio::time::sleep(POLL_INTERVAL).await;
-            view = poll(context, &view).await?;
+            view = match poll(context, &view).await {
+                // Repeating a restore would undo the writes since.
+                Err(failure) if view.applied => {
+                    context.warn_all(&[format!("{}; its upload goes on later", failure.message)]);
+                    return Ok(view);
+                }
+                polled => polled?,
+            };
         }
 
         if view.phase != phase || view.warnings.len() > warnings {

@@ -1,6 +1,7 @@
 //! API types for volume snapshots, their settings, and long-running volume operations.
 
 use maelstrom_base::time::millis;
+use maelstrom_model::reason::ProgramOutput;
 use maelstrom_model::snapshot::{SnapshotPolicy, Trigger};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -86,6 +87,10 @@ pub struct ProtectionView {
     /// Why the last attempt could not use the online backup of a large Postgres, and needed a longer pause.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub online_refusal: Option<String>,
+    /// What `psql` has printed about that.
+    #[serde(default, skip_serializing_if = "ProgramOutput::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub online_output: ProgramOutput,
     /// The latest snapshot. If the volume's node is down or removed, the latest one stored
     /// elsewhere.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -125,6 +130,10 @@ pub struct OperationView {
     pub error: Option<String>,
     /// Whether a shutdown or an upgrade caused the failure, so that a retry may succeed.
     pub interrupted: bool,
+    /// Whether the snapshot or the restored data is in place. Only an upload is left, which the node
+    /// completes even after a restart.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub applied: bool,
 }
 
 /// The state of a volume operation.

@@ -40,7 +40,7 @@ pub struct VolumeMoveView {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum MoveState {
-    /// The destination node is pulling images. The components are still running.
+    /// The destination node is pulling images, and gets the data so far. The components are still running.
     Preparing,
     /// The instances are stopping.
     Stopping,

@@ -44,6 +44,7 @@ pub(super) async fn list_volumes(
                 backed_up_at: None,
                 error: Some("snapshots require a volume that is bound to a node".to_owned()),
                 online_refusal: None,
+                online_output: Default::default(),
                 snapshot: None,
                 policy: policy.into(),
             },

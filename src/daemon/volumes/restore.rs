@@ -191,6 +191,9 @@ pub(crate) fn start(
             failover::status::note_failure(&manager.context, project, &error.to_string());
         }
 
+        if result.is_ok() {
+            progress.mark_applied();
+        }
         lock.volumes = names;
         if let Err(error) = displaced::upload(&manager, &lock, &progress).await {
             progress.warn(error.to_string());
@@ -452,7 +455,7 @@ async fn fits_beside_staging(
     }
 
     for name in existing {
-        spare += copier.staging_space(name).await?.0;
+        spare += copier.staging_space(name).await?;
     }
     if needed > spare {
         return Err(SnapshotError::NoSpace { needed, spare }.into());

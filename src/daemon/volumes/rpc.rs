@@ -247,6 +247,10 @@ impl Rpc for RemoveVolume {
     async fn handle(self, context: Arc<Context>) -> RpcResult<Self> {
         let deletable = context.catalog.read().unknown.require_deletable(&self.0);
         deletable.map_err(RpcError::remote)?;
+        if let Some(copier) = context.runtime.copier() {
+            let saved = copier.check_not_displaced(&self.0).await;
+            saved.map_err(RpcError::remote)?;
+        }
 
         let removed = context.runtime.remove_volume(&self.0).await;
         removed.map_err(RpcError::remote)?;

@@ -42,7 +42,7 @@ pub(crate) struct VolumeStatus {
     /// The latest snapshot of the current data. During an outage, the latest one stored elsewhere.
     snapshot: Option<SnapshotView>,
     /// See [`ProtectionView::online_refusal`].
-    online_refusal: Option<String>,
+    online_refusal: Option<(String, ProgramOutput)>,
 }
 
 /// Returns the status of every volume that gets snapshots.
@@ -233,10 +233,12 @@ pub(crate) fn effective_policy(context: &Context, volume: &String) -> SnapshotPo
 
 impl VolumeStatus {
     pub(crate) fn view(&self, policy: SnapshotPolicy) -> ProtectionView {
+        let (online_refusal, output) = self.online_refusal.clone().unzip();
         ProtectionView {
             backed_up_at: self.backed_up_at.map(rfc3339),
             error: self.error.clone(),
-            online_refusal: self.online_refusal.clone(),
+            online_refusal,
+            online_output: output.unwrap_or_default(),
             snapshot: self.snapshot.clone(),
             policy: policy.into(),
         }

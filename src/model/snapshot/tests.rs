@@ -345,6 +345,7 @@ fn an_invalid_setting_names_its_field() {
 #[test]
 fn with_failover_going_back_costs_little_more_than_the_time_since_the_damage() {
     let mut history = SnapshotHistory::default();
+    let mut lasting = BTreeSet::new();
     for step in 0..1000 {
         let taken = Wall(u64::from(step) * 24_000);
         history.insert(Snapshot {
@@ -353,6 +354,13 @@ fn with_failover_going_back_costs_little_more_than_the_time_since_the_damage() {
             ..snapshot(step, PEERS)
         });
         history.expire(&SnapshotPolicy::default(), true, taken);
+        lasting.extend(
+            history
+                .lasting(0, taken)
+                .map(|it| (it.taken, it.id.clone())),
+        );
+        let mut recent = lasting.iter().filter(|(at, _)| taken.since(*at) < 2 * HOUR);
+        assert!(recent.all(|(_, id)| history.find(id).is_some()));
 
         for (minutes, extra) in [(1, 2), (10, 2), (17, 2), (30, 10), (100, 10)] {
             let Some(damage) = taken.0.checked_sub(minutes * 60_000).map(Wall) else {

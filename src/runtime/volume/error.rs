@@ -41,6 +41,11 @@ pub enum CopyError {
     Freeze { volume: String, cause: io::Error },
     #[error("volume {volume} is in use by container {container}; stop the container and try again")]
     InUse { volume: String, container: String },
+    #[error(
+        "the data that a restore has replaced is not saved yet; wait for that, or delete {} on the node",
+        .0.display()
+    )]
+    Unsaved(PathBuf),
     #[error("another operation on this volume is in progress; try again")]
     Busy,
     #[error("files changed while the volume was being copied; try again")]

@@ -90,6 +90,9 @@ impl DataDirectory {
 
     /// What an online backup of this layout could miss, if anything.
     pub(crate) fn obstacle(&self) -> Result<Option<&'static str>, CopyError> {
+        if self.major_version < 10 {
+            return Ok(Some("it is older than version 10"));
+        }
         let mut tree = Tree::open(&self.root)?;
         if tree.read(&self.path.join("pg_wal"))?.0.kind != FileType::Directory {
             return Ok(Some("its log, pg_wal, is a link to another directory"));

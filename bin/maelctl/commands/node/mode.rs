@@ -31,7 +31,7 @@ pub(crate) struct DrainArgs {
     #[arg(long)]
     wait: bool,
     /// Move the node's volumes to other nodes without prompting. The volumes of a project move to
-    /// the same node, and their components are stopped during the copy. Stale copies on that node
+    /// the same node, and their components are stopped for the end of the copy. Stale copies on that node
     /// are saved as snapshots, and replaced. If published ports would move too, also pass --yes
     #[arg(long)]
     move_volumes: bool,
@@ -212,7 +212,7 @@ fn agrees(
     };
     let is_given = args.moves_volumes() && (args.yes || proposal.publishers.is_empty());
     let prompt = format!(
-        "Move {what}{effect}? Its components are stopped during the move, and lose their files \
+        "Move {what}{effect}? Its components are stopped for the end of the copy, and lose their files \
          outside volumes. [y/N] "
     );
 

@@ -53,9 +53,11 @@ pub(super) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             .field("backup", super::backup_age(volume, context))
             .field("policy", optional(policy))
             .field("problem", optional(problem));
-        if let Some(reason) = protection.and_then(|it| it.online_refusal.as_ref()) {
+        if let Some(protection) = protection
+            && let Some(reason) = &protection.online_refusal
+        {
             let text = format!("Postgres gets no online backup, so its pause is longer: {reason}");
-            details.field("note", text);
+            details.field("note", protection.online_output.after(&text));
         }
     }
 

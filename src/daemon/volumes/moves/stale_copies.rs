@@ -107,13 +107,7 @@ impl Controller for StaleCopyController {
             let moved = (left.epoch, left.next_snapshot);
             rows.is_some_and(|(last, history)| is_superseded(last, history, moved, me, &live))
         };
-        if !is_due()
-            || copier
-                .displaced()
-                .await?
-                .iter()
-                .any(|it| it.volume == *name)
-        {
+        if !is_due() {
             return Ok(());
         }
 

@@ -20,6 +20,7 @@ use crate::volumes::fencing::{FindForeignVolume, GetEpochs, GetVote};
 use crate::volumes::is_stale;
 use crate::volumes::moves::MoveError;
 use crate::volumes::moves::source::{move_numbers, until_unused};
+use crate::volumes::rpc::RemoveVolume;
 use crate::volumes::snapshots::rpc::RestoreOptions;
 
 /// Timeout for a row to reach a majority. Usually milliseconds, or a few anti-entropy rounds if the
@@ -229,11 +230,8 @@ impl<'a> Takeover<'a> {
         for volume in self.restore.volumes() {
             let is_owned = self.restore.is_in_place(&volume)
                 || volume_restores::owners(&context.catalog.read(), &volume).contains(&me);
-            let deletable = context.catalog.read().unknown.require_deletable(&volume);
-            if !is_owned
-                && deletable.is_ok()
-                && let Err(error) = context.runtime.remove_volume(&volume).await
-            {
+            let remove = RemoveVolume(volume.clone());
+            if !is_owned && let Err(error) = context.cluster.call(me, &remove).await {
                 tracing::warn!(%error, volume, "cannot remove the volume left behind by a failed restore");
             }
         }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use maelstrom_base::time::millis;
 use maelstrom_io::clock::Clock;
 use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::reason::Reason;
 use maelstrom_model::snapshot::{FREEZE_WARNING, ReleaseRef, ScheduleStatus, Snapshot, Trigger};
 use maelstrom_registry::rows::{snapshot_keys, snapshots};
 use maelstrom_runtime::docker::{CopyError, StagedSet, VolumeSet};
@@ -505,11 +506,12 @@ pub(crate) async fn observe(
     Ok(epoch)
 }
 
-async fn record_refusals(context: &Context, set: &VolumeSet, refusals: BTreeMap<String, String>) {
+async fn record_refusals(context: &Context, set: &VolumeSet, refusals: BTreeMap<String, Reason>) {
     let me = context.me.node;
     let edit = snapshots::update(set.names.clone(), move |volume, history, _| {
         if let Some(status) = history.status.as_mut().filter(|status| status.node == me) {
-            status.online_refusal = refusals.get(volume).cloned();
+            let refusal = refusals.get(volume).cloned();
+            status.online_refusal = refusal.map(|it| (it.text, it.output));
         }
     });
     if let Err(error) = context.registry_writer.edit(edit).await {

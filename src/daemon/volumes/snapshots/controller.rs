@@ -12,6 +12,7 @@ use maelstrom_base::time::{Backoff, Mono, Wall};
 use maelstrom_io::clock::Clock;
 use maelstrom_io::telemetry;
 use maelstrom_model::snapshot::{Snapshot, SnapshotPolicy, SnapshotSupport, Trigger};
+use maelstrom_model::volume_move::Stage;
 use maelstrom_node::sleep::SleepPhase;
 use maelstrom_proxy::components::ComponentLookup as _;
 use maelstrom_registry::rows;
@@ -99,7 +100,7 @@ impl SnapshotTask {
         let every = definitions.snapshot_policies.get(volume).every?;
         let last_move = definitions.volume_moves.get(volume);
         // A sleeping project needs no freeze.
-        if last_move.is_some_and(|last| last.is_in_progress())
+        if last_move.is_some_and(|last| last.stage == Stage::Copying)
             || super::is_suspended(&definitions, volume) && !is_asleep
         {
             return None;

@@ -21,6 +21,8 @@ use crate::volumes::{VolumeManager, fencing, note, offsite};
 /// A pass only reads in-memory state, unless a copy is due.
 const INTERVAL: Duration = Duration::from_secs(2);
 
+const PAUSE_MAX: Duration = Duration::from_mins(10);
+
 /// Copies the snapshot `id` of those `volumes` that have it, unless it is off-site already.
 pub(super) async fn copy(
     manager: &VolumeManager,
@@ -50,15 +52,23 @@ impl OffsiteCopyController {
         let definitions = self.0.context.catalog.read();
         let every = definitions.snapshot_policies.get(volume).every?;
         let history = definitions.snapshots.get(volume)?;
-        let current = history.current(super::epoch(&definitions, volume))?;
+        let epoch = super::epoch(&definitions, volume);
+        let now = Clock::wall();
 
         // Failover takes thousands of snapshots a day, of which the backup gets one per interval.
-        let is_recent = history.restore_points().any(|it| {
-            it.replica(Location::Offsite).is_some() && Clock::wall().since(it.taken) < every
-        });
-        let is_copied = current.replica(Location::Offsite).is_some();
-        let can_wait = is_recent && definitions.has_failover(volume);
-        (!is_copied && !can_wait).then(|| current.id.clone())
+        let mut copied = history
+            .restore_points()
+            .filter(|it| it.replica(Location::Offsite).is_some());
+        let due = if !definitions.has_failover(volume) {
+            history.current(epoch)?
+        } else if copied.any(|it| now.since(it.taken) < every) {
+            return None;
+        } else {
+            history.lasting(epoch, now)?
+        };
+        due.replica(Location::Offsite)
+            .is_none()
+            .then(|| due.id.clone())
     }
 }
 
@@ -88,11 +98,16 @@ impl Controller for OffsiteCopyController {
         }
 
         let volumes = with_project(context, [volume.clone()].into());
+        let began = context.clock.mono();
         let copied = copy(&self.0, &volumes, &id, &Progress::default()).await;
-        Ok(copied.inspect_err(|error| {
+        if let Err(error) = &copied {
             let text = format!("snapshot {id} did not reach the backup repository: {error}");
             note(context, volume, EventKind::Failed, &text);
-        })?)
+        }
+
+        // The node that it has read from cannot prune during a copy.
+        tokio::time::sleep(context.clock.mono().since(began).min(PAUSE_MAX)).await;
+        Ok(copied?)
     }
 
     async fn wait(&mut self) {

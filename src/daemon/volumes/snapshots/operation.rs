@@ -58,6 +58,11 @@ impl Progress {
         self.view.lock().warnings.push(warning);
     }
 
+    /// Sets [`OperationView::applied`].
+    pub(crate) fn mark_applied(&self) {
+        self.view.lock().applied = true;
+    }
+
     /// Reports that a volume was saved as snapshot `id`.
     pub(super) fn add_snapshot(&self, volume: &String, id: &str) {
         let mut view = self.view.lock();
@@ -138,9 +143,10 @@ impl Operations {
         telemetry::spawn("volume operation result", async move {
             let result = task.await;
             let mut view = progress.view.lock();
-            view.interrupted = matches!(result, Ok(None));
+            view.interrupted = matches!(result, Ok(None)) && !view.applied;
             view.error = match result {
                 Ok(Some(result)) => result.err().map(|error| error.to_string()),
+                Ok(None) if view.applied => None,
                 Ok(None) => Some(format!(
                     "interrupted by a shutdown or upgrade of node {}; try again",
                     view.node
@@ -167,7 +173,7 @@ impl Operations {
         for volume in progress.view().volumes {
             let same = running
                 .iter()
-                .filter(|other| other.volumes.contains(&volume));
+                .filter(|other| other.volumes.contains(&volume) && !other.applied);
             if same.count() >= PER_VOLUME_MAX {
                 let message =
                     format!("volume {volume} already has {PER_VOLUME_MAX} pending operations");

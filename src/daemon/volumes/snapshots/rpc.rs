@@ -62,6 +62,9 @@ impl StartSnapshot {
         let Some(id) = progress.snapshot().filter(|_| goes_offsite) else {
             return created;
         };
+        if created.is_ok() {
+            progress.mark_applied();
+        }
         let Err(error) = offsite_copies::copy(manager, &volumes, &id, progress).await else {
             return Ok(());
         };

@@ -48,7 +48,9 @@ impl Displaced {
         blocking(move |_| {
             // First, so that a part of the tree is never uploaded.
             fs::remove_file(record_file(&self.dir, &self.dir.join("data"))?)?;
-            Ok(remove_tree(&self.dir)?)
+            // The next listing removes what is left, and may be doing so already.
+            _ = remove_tree(&self.dir);
+            Ok(())
         })
         .await
     }
@@ -67,7 +69,7 @@ impl VolumeCopier {
             for volume in entries(&volumes)? {
                 for dir in entries(&private_dir(&volume.join("_data")).join(&name))? {
                     let Some(record) = read_record(&dir)? else {
-                        remove_tree(&dir)?;
+                        _ = remove_tree(&dir);
                         continue;
                     };
                     let volume = volume.file_name().unwrap_or_default();
@@ -82,6 +84,22 @@ impl VolumeCopier {
             Ok(all)
         })
         .await
+    }
+
+    /// Checks that removing a volume would delete no displaced tree.
+    ///
+    /// # Errors
+    /// [`CopyError::Unsaved`], or Docker's data root cannot be read.
+    pub async fn check_not_displaced(&self, name: &str) -> Result<(), CopyError> {
+        if self.check_access().is_err() {
+            return Ok(());
+        }
+        let found = self
+            .displaced()
+            .await?
+            .into_iter()
+            .find(|it| it.volume == name);
+        found.map_or(Ok(()), |it| Err(CopyError::Unsaved(it.dir)))
     }
 
     /// The name of this node's directory in each private directory. Nodes can share an engine.

@@ -15,7 +15,7 @@ use bollard::container::LogOutput;
 use bollard::exec::StartExecResults;
 use bollard::models::ExecConfig;
 use futures_util::{Stream, StreamExt as _};
-use maelstrom_model::terminal::shortened;
+use maelstrom_model::reason::{ProgramOutput, Reason};
 use parking_lot::Mutex;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
@@ -39,19 +39,28 @@ const NO_TIMEOUTS: &str = "count(set_config(name, '0', false)) from pg_settings 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_mins(15);
 
-/// Limits for what `psql` prints in bytes, and for its error in characters.
+/// The limit for what `psql` prints, in bytes.
 const OUTPUT_MAX: usize = 64 << 10;
-const ERROR_MAX: usize = 300;
 
 /// Why a Postgres is paused for the whole copy after all.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Refusal {
     #[error("{0}")]
     Unsuitable(&'static str),
-    #[error("psql failed in its container: {0}")]
-    Session(String),
+    #[error("psql failed in its container")]
+    Session(ProgramOutput),
     #[error(transparent)]
     Copy(#[from] CopyError),
+}
+
+impl From<Refusal> for Reason {
+    fn from(refusal: Refusal) -> Self {
+        let text = refusal.to_string();
+        match refusal {
+            Refusal::Session(output) => Self::new(text, output),
+            Refusal::Unsuitable(_) | Refusal::Copy(_) => text.into(),
+        }
+    }
 }
 
 /// A backup that has begun.
@@ -193,7 +202,7 @@ impl Session {
         });
         match started.await.map_err(CopyError::from)? {
             StartExecResults::Attached { output, input } => Ok(Self { input, output }),
-            StartExecResults::Detached => Err(session_error("Docker did not attach")),
+            StartExecResults::Detached => Err(Refusal::Unsuitable("Docker cannot run psql")),
         }
     }
 
@@ -227,11 +236,10 @@ impl Session {
             )))
         };
         let result = tokio::time::timeout(limit, exchange).await;
-        result.unwrap_or_else(|_| Err(session_error("timed out")))
+        result.unwrap_or(Err(Refusal::Unsuitable("it did not answer in time")))
     }
 }
 
 fn session_error(output: &str) -> Refusal {
-    let first = output.lines().find(|it| !it.trim().is_empty());
-    Refusal::Session(shortened(first.unwrap_or("it has exited"), ERROR_MAX))
+    Refusal::Session(ProgramOutput::new(output.trim_start().lines().take(1)))
 }

@@ -14,6 +14,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use maelstrom_base::time::{Mono, Wall};
 use maelstrom_io::clock::Clock;
+use maelstrom_model::reason::Reason;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -59,7 +60,7 @@ pub struct StagedSet {
 pub struct StagingResult {
     pub staged: Result<StagedSet, CopyError>,
     /// For each volume whose Postgres needed an online backup and got none, the reason.
-    pub online_refusals: BTreeMap<String, String>,
+    pub online_refusals: BTreeMap<String, Reason>,
 }
 
 impl VolumeCopier {
@@ -103,23 +104,19 @@ impl VolumeCopier {
         blocking(move |_| Ok(StagingMethod::detect(&dir))).await
     }
 
-    /// Returns the bytes that deleting a volume's staging copy would free, and those that a complete
-    /// one takes. Both are zero with reflinks.
+    /// Returns the bytes that deleting a volume's staging copy would free, which is none with reflinks.
     ///
     /// # Errors
     /// The volume is missing or not accessible.
-    pub async fn staging_space(&self, name: &str) -> Result<(u64, u64), CopyError> {
+    pub async fn staging_space(&self, name: &str) -> Result<u64, CopyError> {
         let live = self.data_dir(name).await?;
         blocking(move |cancel| {
             let copy = private_dir(&live).join(staging::DIR);
-            if StagingMethod::detect(&live.with_file_name("")) == StagingMethod::Reflink {
-                return Ok((0, 0));
+            let method = StagingMethod::detect(&live.with_file_name(""));
+            if method == StagingMethod::Reflink || !copy.exists() {
+                return Ok(0);
             }
-            let present = copy.exists().then(|| usage(&copy, cancel)).transpose()?;
-            Ok((
-                present.unwrap_or_default().bytes,
-                usage(&live, cancel)?.bytes,
-            ))
+            Ok(usage(&copy, cancel)?.bytes)
         })
         .await
     }
@@ -203,6 +200,10 @@ impl VolumeCopier {
                 if self.back_up_databases(groups).await {
                     continue;
                 }
+                // One slow pass may only have met a burst of writes.
+                if groups.iter().any(Group::exceeds_budget) {
+                    precopy(groups, &ByteCounter::default()).await;
+                }
                 instant = self.update_frozen(groups).await;
             }
 
@@ -238,7 +239,7 @@ impl VolumeCopier {
                         group.backups.insert(name, backup);
                         has_copied = true;
                     }
-                    Err(refusal) => group.refuse(name, &refusal),
+                    Err(refusal) => group.refuse(name, refusal),
                 }
             }
         }
@@ -276,7 +277,7 @@ impl VolumeCopier {
             match group.state {
                 State::Unchanged { scan } if scan > SCAN_MAX => group.state = State::Deferred,
                 // The writers would be paused for the whole budget, and in vain.
-                State::Changed if group.backlog_time() > group.set.max_freeze => {
+                State::Changed if group.exceeds_budget() => {
                     group.state = State::Failed(group.budget_error());
                 }
                 State::Unchanged { .. } | State::Changed => members.push(group),
@@ -366,7 +367,7 @@ struct Group {
     state: State,
     /// By volume name.
     backups: BTreeMap<String, OnlineBackup>,
-    refusals: BTreeMap<String, String>,
+    refusals: BTreeMap<String, Reason>,
 }
 
 /// The result of the last pass over a group.
@@ -400,17 +401,25 @@ impl Group {
             .collect()
     }
 
-    fn backlog_time(&self) -> Duration {
-        self.copies.lock().values().map(|it| it.backlog.time).sum()
+    /// Whether the last pass shows that a frozen one would take too long.
+    fn exceeds_budget(&self) -> bool {
+        let time = || {
+            self.copies
+                .lock()
+                .values()
+                .map(|it| it.backlog.time)
+                .sum::<Duration>()
+        };
+        matches!(self.state, State::Changed) && time() > self.set.max_freeze
     }
 
     /// Goes on without the online backup of a volume.
-    fn refuse(&mut self, name: String, refusal: &Refusal) {
+    fn refuse(&mut self, name: String, refusal: Refusal) {
         tracing::warn!(volume = name, %refusal, "cannot use the online backup of Postgres");
         if let Some(copy) = self.copies.lock().get_mut(&name) {
             copy.forget_logged();
         }
-        self.refusals.insert(name, refusal.to_string());
+        self.refusals.insert(name, refusal.into());
     }
 
     /// Gives up the backups whose log is in doubt, which takes another attempt.
@@ -423,9 +432,9 @@ impl Group {
             match backup.confirm().await {
                 Ok(()) => _ = self.backups.insert(name, backup),
                 Err(refusal) => {
-                    self.refuse(name, &refusal);
-                    self.state =
-                        State::Failed(self.freeze_error(io::Error::other(refusal.to_string())));
+                    let cause = io::Error::other(refusal.to_string());
+                    self.state = State::Failed(self.freeze_error(cause));
+                    self.refuse(name, refusal);
                 }
             }
         }
