@@ -48,7 +48,7 @@ pub(crate) struct OffsiteCopyController(pub(crate) Arc<VolumeManager>);
 
 impl OffsiteCopyController {
     /// The ID of the snapshot that a volume should copy now.
-    fn due(&self, volume: &String) -> Option<String> {
+    fn due(&self, volume: &String, has_failed: bool) -> Option<String> {
         let definitions = self.0.context.catalog.read();
         let every = definitions.snapshot_policies.get(volume).every?;
         let history = definitions.snapshots.get(volume)?;
@@ -59,13 +59,16 @@ impl OffsiteCopyController {
         let mut copied = history
             .restore_points()
             .filter(|it| it.replica(Location::Offsite).is_some());
-        let due = if !definitions.has_failover(volume) {
-            history.current(epoch)?
-        } else if copied.any(|it| now.since(it.taken) < every) {
+        let has_failover = definitions.has_failover(volume);
+        if has_failover && copied.any(|it| now.since(it.taken) < every) {
             return None;
-        } else {
-            history.lasting(epoch, now)?
-        };
+        }
+
+        // Most of those expire within minutes, which may be why the last copy has failed.
+        let lasting = history
+            .lasting(epoch, now)
+            .filter(|it| has_failover && has_failed && it.replica(Location::Offsite).is_none());
+        let due = lasting.or_else(|| history.current(epoch))?;
         due.replica(Location::Offsite)
             .is_none()
             .then(|| due.id.clone())
@@ -76,7 +79,8 @@ impl Controller for OffsiteCopyController {
     const NAME: &str = "offsite-copies";
     const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_mins(10));
     type Key = String;
-    type State = ();
+    /// Whether a copy of the volume has failed.
+    type State = bool;
 
     fn keys(&mut self) -> BTreeSet<String> {
         let context = &self.0.context;
@@ -88,9 +92,9 @@ impl Controller for OffsiteCopyController {
         owners.into_keys().collect()
     }
 
-    async fn reconcile(&mut self, volume: &String, (): &mut ()) -> Result<(), BoxError> {
+    async fn reconcile(&mut self, volume: &String, has_failed: &mut bool) -> Result<(), BoxError> {
         let context = &self.0.context;
-        let Some(id) = self.due(volume) else {
+        let Some(id) = self.due(volume, *has_failed) else {
             return Ok(());
         };
         if offsite::repository(context).is_none() {
@@ -101,6 +105,7 @@ impl Controller for OffsiteCopyController {
         let began = context.clock.mono();
         let copied = copy(&self.0, &volumes, &id, &Progress::default()).await;
         if let Err(error) = &copied {
+            *has_failed = true;
             let text = format!("snapshot {id} did not reach the backup repository: {error}");
             note(context, volume, EventKind::Failed, &text);
         }
