@@ -17,6 +17,7 @@ pub const FIXTURES: &[(&str, u64)] = &[
     ("60e580ae", 0xa32e_668e_f5d6_ad31),
     ("43691969", 0x5fe6_a1b3_6670_f23b),
     ("c3e7dff3", 0x3019_0331_a75a_c239),
+    ("7584aaf3", 0x9574_1e4f_39e7_cb17),
 ];
 
 /// The oldest fixture whose nodes can share a cluster with today's.

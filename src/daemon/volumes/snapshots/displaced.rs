@@ -122,3 +122,11 @@ impl Controller for DisplacedDataController {
         tokio::time::sleep(INTERVAL).await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn released_records_of_displaced_data_are_read() {
+        maelstrom_testing::fixtures::assert_compatible::<super::DisplacedRecord>("DisplacedRecord");
+    }
+}
