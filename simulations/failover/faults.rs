@@ -252,6 +252,11 @@ impl World {
                 self.congested.extend(rest);
                 self.note(other, "left behind");
                 self.run_for(2 * LEASE);
+                // It then learns of a fresh one, just as the home is lost to all.
+                if self.below(2) == 0 {
+                    self.congested.clear();
+                    self.isolate(home);
+                }
             }
             19 => self.delay_takeover(home),
             20 => {
