@@ -165,6 +165,17 @@ pub(super) fn fingerprint(tree: &Path, cancel: &CancellationToken) -> Result<u64
     Ok(hash.finish())
 }
 
+/// The [`fingerprint`] that a tree has had since `time`, or `None` if it has changed after that.
+pub(super) fn fingerprint_since(
+    tree: &Path,
+    time: Wall,
+    cancel: &CancellationToken,
+) -> Result<Option<u64>, CopyError> {
+    // In the other order, a change between the two walks would be missed.
+    let fingerprint = fingerprint(tree, cancel)?;
+    Ok((last_change(tree, cancel)? <= time).then_some(fingerprint))
+}
+
 /// Runs `work` on the blocking pool, with a token that is canceled when the future is dropped.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce(&CancellationToken) -> Result<T, CopyError> + Send + 'static,

@@ -120,17 +120,20 @@ impl DataDirectory {
         Ok(if_present(Tree::open(&self.root)?.read(&path))?.is_some())
     }
 
-    /// Reads `pg_control`, until two reads agree, because one can overlap with a write.
     pub(crate) fn read_control(&self) -> io::Result<Vec<u8>> {
-        let read = || read_file(&self.root, &self.control_file());
-        for _ in 0..10 {
-            let first = read()?;
-            if first == read()? {
-                return Ok(first);
-            }
-        }
-        Err(io::Error::other("pg_control keeps changing"))
+        read_untorn(|| read_file(&self.root, &self.control_file()))
     }
+}
+
+/// Repeats a read of `pg_control` until two agree, because one can overlap with a write.
+pub(super) fn read_untorn(mut read: impl FnMut() -> io::Result<Vec<u8>>) -> io::Result<Vec<u8>> {
+    for _ in 0..10 {
+        let first = read()?;
+        if first == read()? {
+            return Ok(first);
+        }
+    }
+    Err(io::Error::other("pg_control keeps changing"))
 }
 
 fn read_file(root: &Path, path: &Path) -> io::Result<Vec<u8>> {

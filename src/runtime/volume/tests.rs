@@ -468,6 +468,43 @@ fn an_online_backup_is_refused_for_layouts_that_it_could_miss() {
     }
 }
 
+#[test]
+fn pg_control_is_never_taken_from_a_read_that_overlaps_with_a_write() {
+    let mut reads = ["old", "torn", "torn again", "new", "new", "new"].into_iter();
+    let control = postgres::read_untorn(|| Ok(reads.next().unwrap().into()));
+    assert_eq!(control.unwrap(), b"new");
+
+    let mut versions = 0_u8..;
+    assert!(postgres::read_untorn(|| Ok(versions.by_ref().take(1).collect())).is_err());
+}
+
+#[test]
+fn a_copy_that_changes_after_it_was_sent_has_no_fingerprint() {
+    let cancel = &CancellationToken::new();
+    for change in [
+        "echo y >>dir/plain",
+        "rm dir/plain",
+        "chmod 600 dir/plain",
+        "echo y >dir/plain; touch -d @0 dir/plain",
+    ] {
+        let sandbox = Sandbox::new();
+        sandbox.sh("mkdir live/dir; echo x >live/dir/plain");
+        let live = &sandbox.path("live");
+        let sent = last_change(live, cancel).unwrap();
+        assert_eq!(
+            fingerprint_since(live, sent, cancel).unwrap(),
+            Some(fingerprint(live, cancel).unwrap())
+        );
+
+        sandbox.sh(&format!("sleep 0.02; cd live; {change}"));
+        assert_eq!(
+            fingerprint_since(live, sent, cancel).unwrap(),
+            None,
+            "{change}"
+        );
+    }
+}
+
 impl Sandbox {
     /// Sends one round of a move to `copy`, and returns its size.
     fn send(&self, delta: &mut delta::Delta, is_last: bool) -> usize {

@@ -265,9 +265,14 @@ impl Planner<'_> {
         self.warn_about_remaining();
         let restored = self.steps.values().flat_map(|step| &step.volumes);
         let restored: Volumes = restored.map(|it| it.name.clone()).collect();
+        let fate = if self.clones.is_empty() {
+            "left alone"
+        } else {
+            "not cloned"
+        };
         for name in self.newer.difference(&restored) {
             self.warnings.push(format!(
-                "volume {name} is newer than the recovery point, and is left alone"
+                "volume {name} is newer than the recovery point, and is {fate}"
             ));
         }
 

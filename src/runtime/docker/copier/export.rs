@@ -103,10 +103,10 @@ impl VolumeCopier {
     ) -> Result<(), CopyError> {
         let live = self.data_dir(name).await?;
         blocking(move |cancel| {
-            let words = [epoch, next_snapshot, fingerprint(&live, cancel)?];
-            if volume::last_change(&live, cancel)? > sent {
+            let Some(fingerprint) = volume::fingerprint_since(&live, sent, cancel)? else {
                 return Ok(());
-            }
+            };
+            let words = [epoch, next_snapshot, fingerprint];
             create_private_dir(&private_dir(&live))?;
             Ok(fs::write(
                 left_file(&live),

@@ -247,7 +247,7 @@ fn a_volume_is_read_once_and_a_failed_upload_is_retried_without_a_new_snapshot()
     large
         .and_then(|file| file.set_len(129 << 20))
         .expect("a file");
-    let faults = [1, 2].map(|peer| fleet.restic_file((owner + peer) % 3, "fail-copy"));
+    let faults = [0, 1, 2].map(|host| fleet.restic_file(host, "fail-copy"));
     for fault in &faults {
         std::fs::write(fault, "").expect("a file");
     }
@@ -260,13 +260,22 @@ fn a_volume_is_read_once_and_a_failed_upload_is_retried_without_a_new_snapshot()
     let first = fleet.snapshots(owner, "data").remove(0);
     assert!(fleet.ok(owner, "volume ls").contains("injected failure"));
 
+    // The home stands in for a peer that cannot copy its replica.
     fleet.write(owner, "data", "second");
-    for fault in faults {
-        std::fs::remove_file(fault).expect("removed");
-    }
+    std::fs::remove_file(&faults[owner]).expect("removed");
     assert_eq!(await_snapshot(&fleet, owner, |_| true)["id"], first["id"]);
-    let log = std::fs::read_to_string(fleet.restic_file(owner, "log")).expect("a log");
-    assert_eq!(log.matches("backup").count(), 1, "{log}");
-    // The second replica goes straight from one peer to the other.
-    assert!(!log.contains("copy"), "{log}");
+    let log = || std::fs::read_to_string(fleet.restic_file(owner, "log")).expect("a log");
+    let before = log();
+    assert_eq!(before.matches("backup").count(), 1, "{before}");
+
+    // Otherwise the second replica goes straight from one peer to the other.
+    for peer in [1, 2] {
+        std::fs::remove_file(&faults[(owner + peer) % 3]).expect("removed");
+    }
+    fleet.ok(owner, "volume snapshot data");
+    await_snapshot(&fleet, owner, |it| it["id"] != first["id"]);
+    assert_eq!(
+        log().matches("copy").count(),
+        before.matches("copy").count()
+    );
 }

@@ -179,6 +179,19 @@ fn incomplete_recovery_point_is_used_only_if_the_missing_volume_keeps_failing() 
 }
 
 #[test]
+fn volume_that_did_not_exist_at_the_recovery_point_needs_no_common_instant() {
+    let mut cluster = TestCluster::new(&[2, 3]);
+    cluster.bind(&["data", "late"], 1);
+    cluster.snapshot("data", 1, 3);
+    cluster.snapshot("late", 2, 3);
+    let step = &cluster.plan(&select("data")).0.unwrap().steps[0];
+    let compare = |late| consistency::compare_instants(&cluster.definitions, step, &late);
+
+    assert!(compare(Volumes::new()).unwrap().contains("`--at s1`"));
+    assert_eq!(compare(Volumes::from(["late".to_owned()])), None);
+}
+
+#[test]
 fn all_selects_lost_volumes_and_skips_those_without_a_snapshot() {
     let mut cluster = TestCluster::new(&[2, 3]);
     cluster.bind(&["cache"], 1);
