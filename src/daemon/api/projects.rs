@@ -18,6 +18,7 @@ use maelstrom_model::encrypted;
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::image::ImagePin;
 use maelstrom_model::reason::Reason;
+use maelstrom_node::status::NodeInfo;
 use maelstrom_observe::events::Subject;
 use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rows::projects::{ObservedRelease, ReleaseOwner};
@@ -232,7 +233,7 @@ pub(super) async fn put_project(
     let complete = |new: &mut Component| context.complete(new);
     let (mut target, unresolved) =
         check_spec(&context, &name, spec, &mut warnings, &may_run, &complete).await?;
-    check_job_overlap(&context, target.definitions())?;
+    check_job_overlap(context.view.status().nodes.values(), target.definitions())?;
     let encrypts = context
         .encrypt_values(&name, &selection, &mut target, query.dry_run)
         .await?;
@@ -291,13 +292,12 @@ pub(super) async fn put_project(
 }
 
 /// Refuses a direct job with several runs while a node would place it as a mesh service.
-fn check_job_overlap(
-    context: &ApiContext,
+fn check_job_overlap<'a>(
+    mut nodes: impl Iterator<Item = &'a NodeInfo>,
     mut components: impl Iterator<Item = Component>,
 ) -> Result<(), ApiError> {
     let job = components.find(|it| it.locality().is_direct() && it.max_instances.get() > 1);
-    let status = context.view.status();
-    let older = status.nodes.values().find(|it| !it.overlaps_direct_jobs);
+    let older = nodes.find(|it| !it.overlaps_direct_jobs);
     let Some((job, older)) = job.zip(older) else {
         return Ok(());
     };
@@ -490,7 +490,10 @@ impl ApiContext {
     }
 
     /// The releases of a project, or else of a component outside any project.
-    fn history(&self, name: &ProjectName) -> Result<(ReleaseOwner, Arc<Project>), ApiError> {
+    pub(super) fn history(
+        &self,
+        name: &ProjectName,
+    ) -> Result<(ReleaseOwner, Arc<Project>), ApiError> {
         let standalone = name.as_str().parse().ok().and_then(|component| {
             let definitions = self.catalog.read();
             let is_standalone = !definitions.projects.contains_key(name)
@@ -639,5 +642,35 @@ impl ApiContext {
             ))
         });
         sources.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_job_may_overlap_only_once_every_node_is_upgraded() {
+        let check = |max: u32, upgraded: [bool; 2]| {
+            let doc = json!({
+                "kind": "job", "image": "report", "project": "shop", "direct": true, "instances": {"max": max},
+            });
+            let job = Component::parse(&"shop-report".parse().unwrap(), &doc).unwrap();
+            let nodes = upgraded.map(|overlaps_direct_jobs| NodeInfo {
+                overlaps_direct_jobs,
+                ..NodeInfo::default()
+            });
+            check_job_overlap(nodes.iter(), [job].into_iter())
+        };
+
+        assert!(check(3, [true, true]).is_ok());
+        assert!(check(1, [true, false]).is_ok());
+        let refusal = check(3, [true, false]).unwrap_err().message;
+        assert!(
+            refusal.contains("the runs of shop-report can overlap"),
+            "{refusal}"
+        );
     }
 }
