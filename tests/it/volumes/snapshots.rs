@@ -179,14 +179,18 @@ impl Fleet {
     /// Starts `maelctl` on host `via`, and returns when `host` is about to run a restic subcommand.
     /// That waits until [`Self::release`] is called.
     fn hold(&self, via: usize, line: &str, host: usize, subcommand: &str) -> Child {
-        let held = self.restic_file(host, "held");
-        let _ = std::fs::remove_file(&held);
-        std::fs::write(self.restic_file(host, &format!("hold-{subcommand}")), "").expect("a file");
+        self.delay(host, subcommand);
         let client = self.spawn(via, line);
         self.until(&format!("`{line}` runs restic {subcommand}"), || {
-            held.exists()
+            self.restic_file(host, "held").exists()
         });
         client
+    }
+
+    /// Makes a restic subcommand of `host` wait, and create the file `held`.
+    fn delay(&self, host: usize, subcommand: &str) {
+        let _ = std::fs::remove_file(self.restic_file(host, "held"));
+        std::fs::write(self.restic_file(host, &format!("hold-{subcommand}")), "").expect("a file");
     }
 
     fn release(&self, host: usize, subcommand: &str) {

@@ -14,6 +14,8 @@ use crate::support::successor::SuccessorProcess;
 enum Step {
     /// The host is about to run this restic subcommand.
     Restic(usize, &'static str),
+    /// The peer of `n0` that has the first replica is about to copy it to the other.
+    Copy,
     /// The instance on this host is stopping.
     Stopping(usize),
     /// The data on `target` has been replaced, and `committer` has not recorded that.
@@ -36,6 +38,15 @@ fn crash(fleet: &mut Fleet, line: &str, step: Step, victim: usize) {
     let mut slow = None;
     let mut client: Child = match step {
         Step::Restic(host, subcommand) => fleet.hold(2, line, host, subcommand),
+        Step::Copy => {
+            for peer in [1, 2] {
+                fleet.delay(peer, "copy");
+            }
+            let client = fleet.spawn(2, line);
+            let is_held = |peer| fleet.restic_file(peer, "held").exists();
+            fleet.until("a peer runs restic copy", || is_held(1) || is_held(2));
+            client
+        }
         Step::Stopping(host) => {
             let client = fleet.spawn(2, line);
             fleet.await_stopping(host);
@@ -56,8 +67,13 @@ fn crash(fleet: &mut Fleet, line: &str, step: Step, victim: usize) {
     fleet.node(victim).signal("KILL");
     drop(slow);
     fleet.kill_daemon(victim);
-    if let Step::Restic(host, subcommand) = step {
-        fleet.release(host, subcommand);
+    match step {
+        Step::Restic(host, subcommand) => fleet.release(host, subcommand),
+        Step::Copy => {
+            fleet.release(1, "copy");
+            fleet.release(2, "copy");
+        }
+        Step::Stopping(_) | Step::Swapped { .. } => {}
     }
     fleet.boot_all();
     client.kill().expect("a process");
@@ -93,14 +109,15 @@ fn a_snapshot_and_a_restore_survive_a_kill_at_each_step() {
     std::fs::File::create(&large)
         .and_then(|file| file.set_len(129 << 20))
         .expect("a file");
-    for (subcommand, victim) in [("init", 0), ("backup", 0), ("copy", 0), ("copy", 1)] {
+    for (step, victim) in [
+        (Step::Restic(0, "init"), 0),
+        (Step::Restic(0, "backup"), 0),
+        (Step::Copy, 0),
+        (Step::Copy, 1),
+        (Step::Copy, 2),
+    ] {
         fleet.write(0, "data", "saved");
-        crash(
-            &mut fleet,
-            "volume snapshot data",
-            Step::Restic(0, subcommand),
-            victim,
-        );
+        crash(&mut fleet, "volume snapshot data", step, victim);
         assert_eq!(fleet.read(2, "db"), "saved");
     }
     std::fs::remove_file(large).expect("removed");
