@@ -12,10 +12,11 @@ use std::path::{Component as Part, Path, PathBuf};
 use maelstrom_base::hash::hash64;
 use maelstrom_model::cfg::VALUE_MAX;
 use maelstrom_model::component::{NOCOPY, SINGLE_FILE};
+use maelstrom_model::units::parse_docker_bytes;
 use serde_json::json;
 
 use super::build_context::has_secrets;
-use super::service::{Service, bytes};
+use super::service::Service;
 use super::tree::Keep;
 use super::yaml::Node;
 use super::{ComposeFiles, Listing, LocalTree, Project, merge};
@@ -347,7 +348,7 @@ impl MountTranslator<'_> {
             {
                 let size = item
                     .get_text("tmpfs.size")
-                    .and_then(bytes)
+                    .and_then(parse_docker_bytes)
                     .map(|size| format!("size={size}"));
                 let mode = item
                     .get_text("tmpfs.mode")

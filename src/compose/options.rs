@@ -6,10 +6,11 @@ use std::path::Path;
 use maelstrom_model::component::{
     BIND_FLAGS, CREATE, DATABASE_PORTS, ENGINE_SOCKET_PATHS, PID_MAX,
 };
+use maelstrom_model::units::parse_docker_bytes;
 use serde_json::{Value as Json, json};
 
 use super::mounts::short_options;
-use super::service::{Service, bytes, is_secret};
+use super::service::{Service, is_secret};
 use super::yaml::Node;
 
 /// Keys that have a component field of the same name, by type.
@@ -145,7 +146,7 @@ impl Service<'_> {
         let at = node.get("memswap_limit").unwrap_or(node);
         match node
             .get_text("memswap_limit")
-            .map(|text| (text, bytes(text)))
+            .map(|text| (text, parse_docker_bytes(text)))
         {
             Some((text @ "-1", _) | (text, None)) => self.set("memswap_limit", at, text),
             Some((_, Some(size @ 1..))) => self.set("memswap_limit", at, size),

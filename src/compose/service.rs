@@ -8,7 +8,7 @@ use maelstrom_admin::api::Variable;
 use maelstrom_base::hash::hash64;
 use maelstrom_model::cfg::{CfgName, VALUE_MAX};
 use maelstrom_model::component::START_TIMEOUT;
-use maelstrom_model::units::{format_duration, parse_duration};
+use maelstrom_model::units::{format_duration, parse_docker_bytes, parse_duration};
 use serde_json::{Value as Json, json};
 
 use super::ComposeFiles;
@@ -151,7 +151,7 @@ impl Service<'_> {
             .iter()
             .filter_map(|(key, field)| Some((field, node.get(key)?)))
         {
-            match value.text().and_then(bytes) {
+            match value.text().and_then(parse_docker_bytes) {
                 Some(0) => {}
                 Some(bytes) => self.set(field, value, bytes),
                 None => self.diagnostics.error(
@@ -722,19 +722,4 @@ pub(super) fn is_secret(name: &str, value: &str) -> bool {
 
 fn fits_setting(name: &str, value: &str) -> bool {
     name.parse::<CfgName>().is_ok() && (1..=VALUE_MAX).contains(&value.len())
-}
-
-/// Parses a byte size as Docker does: `512m` and `512MB` are 512 MiB.
-pub(super) fn bytes(text: &str) -> Option<u64> {
-    let lower = text.trim().to_ascii_lowercase();
-    let rest = lower.trim_end_matches('b').trim_end_matches('i');
-    let unit = "kmgt".find(|unit| rest.ends_with(unit));
-    let number: f64 = rest[..rest.len() - usize::from(unit.is_some())]
-        .trim()
-        .parse()
-        .ok()?;
-    let factor = unit.map_or(1, |unit| 1_u64 << (10 * (unit + 1)));
-    number
-        .is_finite()
-        .then_some((number.max(0.0) * factor as f64) as u64)
 }

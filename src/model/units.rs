@@ -141,6 +141,21 @@ pub fn parse_bytes(text: &str) -> Result<u64, ValueError> {
         .ok_or_else(|| reject("is too large"))
 }
 
+/// Parses a byte size as Docker does: `512m` and `512MB` are 512 MiB.
+pub fn parse_docker_bytes(text: &str) -> Option<u64> {
+    let lower = text.trim().to_ascii_lowercase();
+    let rest = lower.trim_end_matches('b').trim_end_matches('i');
+    let unit = "kmgt".find(|unit| rest.ends_with(unit));
+    let number: f64 = rest[..rest.len() - usize::from(unit.is_some())]
+        .trim()
+        .parse()
+        .ok()?;
+    let factor = unit.map_or(1, |unit| 1_u64 << (10 * (unit + 1)));
+    number
+        .is_finite()
+        .then_some((number.max(0.0) * factor as f64) as u64)
+}
+
 /// Whether `unit` is the two-letter spelling of a binary unit: `Mi` for `MiB`.
 fn is_binary(name: &str, unit: &str) -> bool {
     name.len() == 3

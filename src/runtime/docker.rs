@@ -49,6 +49,7 @@ mod image_load;
 mod instance;
 mod inventory;
 mod local_image;
+mod log_stream;
 mod login;
 mod marker;
 mod network;
@@ -61,7 +62,6 @@ mod retry;
 mod signals;
 mod start;
 mod termination;
-mod tty_logs;
 mod volumes;
 
 pub use volumes::undeclared as undeclared_volumes;

@@ -90,6 +90,10 @@ pub enum ExecError {
     Unsupported(&'static str),
     #[error("the container no longer exists")]
     ContainerGone,
+    #[error(
+        "the container has exited; to reach its volumes, use `maelctl cp --new` or `maelctl run`"
+    )]
+    Exited,
     #[error("the process no longer exists")]
     ProcessGone,
     #[error("maelstrom-supervisor is not installed in the same directory as maelstromd")]

@@ -7,7 +7,7 @@ use bollard::models::{ContainerInspectResponse, ContainerSummary};
 use maelstrom_base::id::InstanceId;
 use maelstrom_base::time::Wall;
 
-use super::client::{CallError, SHORT_TIMEOUT};
+use super::client::CallError;
 use super::create::{LABEL_CLUSTER, LABEL_NODE, LABEL_PORT, LABEL_VERSION};
 use super::events::{instance_of, is_running, list};
 use super::instance::{FreezeState, Instance};
@@ -206,9 +206,7 @@ fn release_exited(shared: &Arc<Shared>, entry: Arc<Instance>, container: String)
     shared.files.remove(&entry.id);
     let shared = Arc::clone(shared);
     maelstrom_io::telemetry::spawn("docker-clear", async move {
-        // A log that cannot be read in time must not keep the container from being removed.
-        let copy = capture::copy_rest(&shared, &entry.id, &container);
-        drop(tokio::time::timeout(SHORT_TIMEOUT, copy).await);
+        capture::copy_rest(&shared, &entry, &container).await;
         shared.table.remove(&entry);
         release_with_retries(&shared, &container).await;
     });

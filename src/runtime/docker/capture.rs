@@ -1,30 +1,36 @@
-//! Copies container output to the log store without gaps or duplicates, across Docker and daemon
-//! restarts.
-//!
-//! Docker's per-line timestamps are stored and serve as the resume cursor.
+//! Copies container output to the log store without duplicates, across Docker and daemon restarts. Where
+//! Docker has deleted lines before they were read, the log says so.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bollard::container::LogOutput;
-use bollard::models::ContainerState;
-use bollard::query_parameters::LogsOptionsBuilder;
-use futures_util::{StreamExt as _, TryFutureExt as _};
-use maelstrom_base::id::InstanceId;
+use bollard::models::ContainerInspectResponse;
 use maelstrom_base::time::{Backoff, Wall};
+use maelstrom_io::clock::Clock;
 use maelstrom_io::disk::on_disk;
+use maelstrom_model::units::parse_docker_bytes;
 
+use self::cursor::{DuplicateFilter, LogCursors, SkipDetector, index};
+use super::Shared;
 use super::client::CallError;
 use super::instance::Instance;
+use super::log_stream::{FRAGMENT_BYTES, LogStream, Start};
 use super::retry::RetryBackoff;
-use super::{Shared, tty_logs};
 use crate::logs::{LINE_MAX, Line, Stream};
 
-/// Docker splits longer lines into fragments of this many bytes.
-pub(super) const FRAGMENT_BYTES: usize = 16 * 1024;
+mod cursor;
 
-/// Maximum lines or fragments per log store write. Bounds memory; batches never wait to fill.
-const BATCH_LINES_MAX: usize = 64;
+/// After a smaller batch, the reader waits for [`BATCH_PAUSE`], because storing one costs as much as 50 of
+/// its lines. Docker's socket holds about 270.
+const BATCH_LINES: usize = 200;
+const BATCH_PAUSE: Duration = Duration::from_millis(1);
+
+/// How far from its end a long log is reopened, until that reaches back to the stored lines.
+const TAILS: [usize; 3] = [1000, 16_000, 256_000];
+
+/// The size of the files in which Docker caches the output of other log drivers, in bytes.
+const CACHE_FILE_BYTES: u64 = 20_000_000;
 
 /// Stored lines scanned for the resume position. More lines than this within one millisecond would
 /// cause duplicates.
@@ -34,80 +40,17 @@ const RESUME_SCAN_LINES: usize = 1000;
 /// detects a container exit.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 
-/// How long a log stream may stay open after its container exits. Docker normally closes it within
+/// How long a log stream may stay silent after its container exits. Docker normally closes it within
 /// 10 ms, but never does with some log drivers. Any missing output is then read without following.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long the exit event and the removal of a container wait for more of its output. That takes about
+/// 10 ms, or longer under CPU or disk load.
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reordering window. Docker reads stdout and stderr separately and may store their lines out of
 /// order under load.
 const REORDER_WINDOW: Duration = Duration::from_secs(2);
-
-/// Resume cursor for one stream: all lines before `at`, and the first `seen` lines at `at`, are
-/// stored.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct LogCursor {
-    at: Wall,
-    seen: usize,
-}
-
-/// Resume cursors for a container's stdout and stderr.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct LogCursors([LogCursor; 2]);
-
-impl LogCursors {
-    async fn from_log_store(shared: &Shared, id: &InstanceId) -> Self {
-        let logs = Arc::clone(&shared.logs);
-        let id = id.clone();
-        let tail = on_disk(move || logs.tail(&id.component(), RESUME_SCAN_LINES, Some(&id)))
-            .await
-            .unwrap_or_default();
-        let lines = tail.iter().filter(|line| line.stream != Stream::System);
-        Self::of(lines.map(|line| (line.stream, line.at)))
-    }
-
-    fn of(lines: impl Iterator<Item = (Stream, Wall)>) -> Self {
-        let mut positions = Self::default();
-        for (stream, at) in lines {
-            positions.0[index(stream)].advance(at);
-        }
-        positions
-    }
-
-    /// The time of the latest line.
-    fn latest(&self) -> Wall {
-        self.0[0].at.max(self.0[1].at)
-    }
-
-    /// The time from which to reread. Includes a line that was incomplete when the stream broke.
-    fn resume_from(&self) -> Wall {
-        let incomplete = self
-            .0
-            .iter()
-            .filter(|cursor| cursor.seen == 0 && cursor.at > Wall(0));
-        incomplete
-            .map(|cursor| cursor.at)
-            .min()
-            .unwrap_or_else(|| self.latest())
-    }
-}
-
-fn index(stream: Stream) -> usize {
-    usize::from(stream == Stream::Stderr)
-}
-
-impl LogCursor {
-    /// Records that a line has begun but is not stored yet.
-    fn begin(&mut self, at: Wall) {
-        if at > self.at {
-            *self = Self { at, seen: 0 };
-        }
-    }
-
-    fn advance(&mut self, at: Wall) {
-        self.begin(at);
-        self.seen += usize::from(at == self.at);
-    }
-}
 
 /// A line's timestamp, stream and bytes.
 type Record = (Wall, Stream, Vec<u8>);
@@ -131,23 +74,41 @@ impl Reassembler {
     }
 }
 
-/// Filters out already stored lines when output is reread.
-#[derive(Debug)]
-struct DuplicateFilter {
-    until: LogCursors,
-    passed: [usize; 2],
+/// Why a pass over the log has ended.
+enum ReadOutcome {
+    /// The stream has ended or broke, or may have skipped lines.
+    Closed,
+    /// The stream began after the stored lines, although Docker may have earlier ones.
+    TooLate,
+    /// The container no longer exists.
+    Gone,
+    /// The log driver does not support reading.
+    Unsupported(String),
 }
 
-impl DuplicateFilter {
-    fn is_known(&mut self, stream: Stream, at: Wall) -> bool {
-        let until = self.until.0[index(stream)];
-        let passed = &mut self.passed[index(stream)];
-        if at == until.at && *passed < until.seen {
-            *passed += 1;
-            return true;
+impl From<CallError> for ReadOutcome {
+    fn from(call: CallError) -> Self {
+        match call.status {
+            Some(404) => Self::Gone,
+            // Docker returns 409 while removing a container, and 5xx if the log driver
+            // cannot be read.
+            Some(409) | None => Self::Closed,
+            Some(_) => Self::Unsupported(call.message),
         }
-        at < until.at
     }
+}
+
+/// The copying of one container's output.
+struct Capture<'a> {
+    shared: &'a Shared,
+    instance: &'a Instance,
+    container: &'a str,
+    has_tty: bool,
+    /// The size at which Docker begins a new log file, in bytes.
+    file_bytes: u64,
+    position: LogCursors,
+    /// The number of the container's lines that are known to be stored.
+    stored: usize,
 }
 
 /// Copies a container's output to the log store until the container exits. `is_new` means that no
@@ -155,52 +116,54 @@ impl DuplicateFilter {
 pub(super) async fn follow(
     shared: &Shared,
     instance: &Instance,
-    state: &ContainerState,
+    inspected: &ContainerInspectResponse,
     is_new: bool,
 ) {
     let Some(container) = instance.container() else {
         return;
     };
-
-    let [started, finished] = [&state.started_at, &state.finished_at]
-        .map(|time| time.as_deref().and_then(Wall::parse).unwrap_or_default());
-    let mut position = if is_new {
-        LogCursors::default()
-    } else {
-        LogCursors::from_log_store(shared, &instance.id).await
-    };
-    // Docker may date the end of a very short run before its start, so the times alone prove nothing.
-    if position == LogCursors::default() && state.running == Some(true) && finished < started {
-        // The output of earlier runs has expired.
-        for cursor in &mut position.0 {
-            cursor.advance(finished);
-        }
+    let mut capture = Capture::new(shared, instance, container, inspected);
+    if !is_new {
+        capture.find_position().await;
     }
 
-    let has_tty = instance.has_tty.get().copied();
+    let state = inspected.state.clone().unwrap_or_default();
+    let [started, finished] = [&state.started_at, &state.finished_at]
+        .map(|time| time.as_deref().and_then(Wall::parse).unwrap_or_default());
+    // Docker may date the end of a very short run before its start, so the times alone prove nothing.
+    if capture.stored == 0 && state.running == Some(true) && finished < started {
+        // The output of earlier runs has expired.
+        let streams = [Stream::Stdout, Stream::Stderr].into_iter();
+        capture.position = LogCursors::of(streams.map(|stream| (stream, finished)));
+    }
+
     let mut retry = RetryBackoff::new(RETRY);
     loop {
         // Check for exit before reading, so that the final pass sees all output.
         let last = instance.is_ended();
-        let before = position;
+        let before = capture.position;
+        let silence = async {
+            instance.ended.cancelled().await;
+            until_silent(instance, CLOSE_TIMEOUT).await;
+        };
         let end = tokio::select! {
             biased;
-            end = read(shared, &instance.id, container, has_tty, !last, &mut position) => end,
-            () = close_deadline(instance), if !last => ReadOutcome::Closed,
+            end = capture.resume(!last) => end,
+            () = silence, if !last => ReadOutcome::Closed,
         };
         match end {
-            ReadOutcome::Closed if last => break,
-            ReadOutcome::Closed => {}
-            ReadOutcome::Gone => break,
+            ReadOutcome::Closed | ReadOutcome::TooLate if !last => {}
+            ReadOutcome::Closed | ReadOutcome::TooLate | ReadOutcome::Gone => break,
             ReadOutcome::Unsupported(reason) => {
-                shared
-                    .logs
-                    .system(started, &instance.id, unreadable_log_message(&reason));
+                let text = format!(
+                    "logs are unavailable for this instance because its log driver does not support reading ({reason})"
+                );
+                shared.logs.system(started, &instance.id, text);
                 break;
             }
         }
 
-        if position != before {
+        if capture.position != before {
             retry.reset();
         }
         tokio::select! {
@@ -212,201 +175,211 @@ pub(super) async fn follow(
     instance.captured.cancel();
 }
 
-/// Resolves once the log stream of an exited container should have been closed.
-async fn close_deadline(instance: &Instance) {
-    instance.ended.cancelled().await;
-    tokio::time::sleep(CLOSE_TIMEOUT).await;
+/// Copies the remaining output of an exited container, unless Docker stalls.
+pub(super) async fn copy_rest(shared: &Shared, instance: &Instance, container: &str) {
+    let copy = async {
+        // Errors are ignored: the container is released next.
+        if let Ok(inspected) = shared.client.inspect(container).await {
+            let mut capture = Capture::new(shared, instance, container, &inspected);
+            capture.find_position().await;
+            let _: ReadOutcome = capture.resume(false).await;
+        }
+    };
+    tokio::select! {
+        () = copy => {}
+        () = await_output(shared, instance) => {}
+    }
 }
 
-/// Copies the remaining output of an exited container.
-pub(super) async fn copy_rest(shared: &Shared, id: &InstanceId, container: &str) {
-    let mut position = LogCursors::from_log_store(shared, id).await;
-    // An error is ignored: the container is released next.
-    let _: ReadOutcome = read(shared, id, container, None, false, &mut position).await;
+/// Waits until all output of an exited container is stored, or Docker has stopped sending it.
+pub(super) async fn await_output(shared: &Shared, instance: &Instance) {
+    let silence = until_silent(instance, OUTPUT_TIMEOUT);
+    let is_cut = instance
+        .captured
+        .run_until_cancelled(silence)
+        .await
+        .is_some();
+    if is_cut && instance.log_batches.load(Ordering::Relaxed) > 0 {
+        let text = "the last lines may be missing, because they could not be read in time";
+        shared.logs.system(Clock::wall(), &instance.id, text);
+    }
 }
 
-fn unreadable_log_message(reason: &str) -> String {
-    format!(
-        "logs are unavailable for this instance because its log driver does not support reading \
-         ({reason})"
-    )
-}
-
-enum ReadOutcome {
-    /// The stream has ended or broke.
-    Closed,
-    /// The container no longer exists.
-    Gone,
-    /// The log driver does not support reading.
-    Unsupported(String),
-}
-
-impl ReadOutcome {
-    fn of(call: CallError) -> Self {
-        match call.status {
-            Some(404) => Self::Gone,
-            // Docker returns 409 while removing a container, and 5xx if the log driver
-            // cannot be read.
-            Some(409) => Self::Closed,
-            Some(_) => Self::Unsupported(call.message),
-            None => Self::Closed,
+/// Waits for a period in which no output arrives.
+async fn until_silent(instance: &Instance, period: Duration) {
+    loop {
+        let before = instance.log_batches.load(Ordering::Relaxed);
+        tokio::time::sleep(period).await;
+        if instance.log_batches.load(Ordering::Relaxed) == before {
+            return;
         }
     }
 }
 
-async fn read(
-    shared: &Shared,
-    id: &InstanceId,
-    container: &str,
-    has_tty: Option<bool>,
-    follow: bool,
-    position: &mut LogCursors,
-) -> ReadOutcome {
-    let since = Duration::from_millis(position.resume_from().0).saturating_sub(REORDER_WINDOW);
-    let since = i32::try_from(since.as_secs()).unwrap_or(i32::MAX);
-    let options = LogsOptionsBuilder::new()
-        .follow(follow)
-        .stdout(true)
-        .stderr(true)
-        .timestamps(true)
-        .since(since)
-        .build();
+impl<'a> Capture<'a> {
+    fn new(
+        shared: &'a Shared,
+        instance: &'a Instance,
+        container: &'a str,
+        inspected: &ContainerInspectResponse,
+    ) -> Self {
+        let file_bytes = || {
+            let log = inspected.host_config.as_ref()?.log_config.as_ref()?;
+            parse_docker_bytes(log.config.as_ref()?.get("max-size")?)
+        };
+        Self {
+            shared,
+            instance,
+            container,
+            has_tty: inspected.config.as_ref().and_then(|it| it.tty) == Some(true),
+            file_bytes: file_bytes().unwrap_or(CACHE_FILE_BYTES),
+            position: LogCursors::default(),
+            stored: 0,
+        }
+    }
 
-    let docker = shared.client.docker();
-    let has_tty = match has_tty {
-        Some(known) => known,
-        None => match shared.client.inspect(container).await {
-            Ok(inspected) => inspected.config.and_then(|config| config.tty) == Some(true),
-            Err(error) if error.is_missing() => return ReadOutcome::Gone,
-            Err(_) => return ReadOutcome::Closed,
-        },
-    };
+    async fn find_position(&mut self) {
+        let logs = Arc::clone(&self.shared.logs);
+        let id = self.instance.id.clone();
+        let tail = on_disk(move || logs.tail(&id.component(), RESUME_SCAN_LINES, Some(&id)));
+        let mut tail = tail.await.unwrap_or_default();
+        let is_long = tail.len() == RESUME_SCAN_LINES;
 
-    let messages = if has_tty {
-        tty_logs::open(&shared.client, container, follow, since)
-            .try_flatten_stream()
-            .boxed()
-    } else {
-        docker.logs(container, Some(options)).boxed()
-    };
-    let mut chunks = messages.ready_chunks(BATCH_LINES_MAX);
+        tail.retain(|line| line.stream != Stream::System);
+        self.position = LogCursors::of(tail.iter().map(|line| (line.stream, line.at)));
+        self.stored = if is_long && !tail.is_empty() {
+            usize::MAX
+        } else {
+            tail.len()
+        };
+    }
 
-    let component = id.component();
-    let mut duplicates = DuplicateFilter {
-        until: *position,
-        passed: [0; 2],
-    };
-    let mut reassembler = Reassembler::default();
+    /// Reads on from the stored lines. Docker takes seconds to find a time in a long log, but finds its end at once.
+    async fn resume(&mut self, follow: bool) -> ReadOutcome {
+        for tail in TAILS {
+            if self.stored <= tail {
+                break;
+            }
+            let outcome = self.read(Start::Tail(tail), follow).await;
+            if !matches!(outcome, ReadOutcome::TooLate) {
+                return outcome;
+            }
+        }
 
-    loop {
-        let chunk = chunks.next().await;
-        let mut end = chunk.is_none().then_some(ReadOutcome::Closed);
-        let mut records = Vec::new();
-        for output in chunk.into_iter().flatten() {
-            let output = match output {
-                Ok(output) => output,
-                Err(error) => {
-                    end = Some(ReadOutcome::of(shared.client.explain("logs", &error)));
+        let since =
+            Duration::from_millis(self.position.resume_from().0).saturating_sub(REORDER_WINDOW);
+        self.read(Start::Since(Wall(0).after(since)), follow).await
+    }
+
+    async fn read(&mut self, start: Start, follow: bool) -> ReadOutcome {
+        let mut skips = SkipDetector::new(Clock::wall(), self.file_bytes);
+        let client = &self.shared.client;
+        let mut log =
+            match LogStream::open(client, self.container, self.has_tty, start, follow).await {
+                Ok(log) => log,
+                Err(error) => return error.into(),
+            };
+
+        let mut duplicates = DuplicateFilter::new(self.position);
+        let mut reassembler = Reassembler::default();
+        let mut is_first = true;
+        while let Some(messages) = log.next().await {
+            self.instance.log_batches.fetch_add(1, Ordering::Relaxed);
+            let received = Clock::wall();
+            let is_small = messages.len() < BATCH_LINES;
+
+            let mut records = Vec::with_capacity(messages.len());
+            let mut may_skip = false;
+            for message in messages {
+                let at = message.at.unwrap_or_else(|| self.position.latest());
+                if message.stream == Stream::System {
+                    records.push((received, message.stream, message.bytes.into()));
+                    continue;
+                }
+
+                if std::mem::take(&mut is_first) && !self.position.is_past(message.stream, at) {
+                    match start {
+                        Start::Tail(_) => return ReadOutcome::TooLate,
+                        Start::Since(_) => records.extend(self.gap_before(at)),
+                    }
+                }
+                may_skip = follow && skips.may_skip(at, message.bytes.len(), received);
+                if may_skip {
                     break;
                 }
-            };
-            let (at, stream, bytes) = parse(&output, position.latest());
-            reassembler.push(at, stream, bytes, &mut records);
+                reassembler.push(at, message.stream, &message.bytes, &mut records);
+            }
+
+            self.store(records, &mut duplicates, &reassembler).await;
+            if may_skip {
+                return ReadOutcome::Closed;
+            }
+            if is_small && follow {
+                tokio::time::sleep(BATCH_PAUSE).await;
+            }
         }
 
         // Only the final pass stores incomplete lines. Otherwise the next pass rereads them.
-        if end.is_some() && !follow {
-            records.extend(reassembler.0.iter_mut().filter_map(Option::take));
+        if !follow {
+            let rest = reassembler.0.iter_mut().filter_map(Option::take).collect();
+            self.store(rest, &mut duplicates, &reassembler).await;
         }
+        ReadOutcome::Closed
+    }
 
-        let lines = new_lines(id, records, &mut duplicates, position);
-        for (at, stream, _) in reassembler.0.iter().flatten() {
-            position.0[index(*stream)].begin(*at);
+    /// The notice of a gap, if the `oldest` line that Docker has is newer than all stored ones.
+    fn gap_before(&self, oldest: Wall) -> Option<Record> {
+        let latest = self.position.latest();
+        (self.stored > 0 && oldest > latest).then(|| {
+            let text = format!(
+                "lines from {latest:.3} to {oldest:.3} are missing, because Docker deleted them before they \
+                 were read; to let it keep more, raise the log option `max-size`"
+            );
+            (latest, Stream::System, text.into_bytes())
+        })
+    }
+
+    /// Stores the records that are new, and advances past them and to the lines that are `incomplete`.
+    async fn store(
+        &mut self,
+        records: Vec<Record>,
+        duplicates: &mut DuplicateFilter,
+        incomplete: &Reassembler,
+    ) {
+        let mut lines = Vec::with_capacity(records.len());
+        for (at, stream, bytes) in records {
+            if stream != Stream::System {
+                if duplicates.is_known(stream, at) {
+                    continue;
+                }
+                self.position.advance(stream, at);
+                self.stored = self.stored.saturating_add(1);
+            }
+            let text = String::from_utf8(bytes)
+                .unwrap_or_else(|invalid| String::from_utf8_lossy(invalid.as_bytes()).into_owned());
+            lines.push(Line {
+                at,
+                instance: self.instance.id.clone(),
+                stream,
+                text,
+            });
+        }
+        for (at, stream, _) in incomplete.0.iter().flatten() {
+            self.position.begin(*stream, *at);
         }
 
         if !lines.is_empty() {
-            let logs = Arc::clone(&shared.logs);
-            let component = component.clone();
-            // Waiting loses no output: Docker buffers unread lines during a disk stall.
+            let logs = Arc::clone(&self.shared.logs);
+            let component = self.instance.id.component();
+            // Docker keeps the unread lines during a disk stall.
             on_disk(move || logs.append(&component, lines)).await;
         }
-
-        if let Some(end) = end {
-            return end;
-        }
     }
-}
-
-/// Converts the records that are not stored yet to lines, and advances `position` past them.
-fn new_lines(
-    id: &InstanceId,
-    records: Vec<Record>,
-    duplicates: &mut DuplicateFilter,
-    position: &mut LogCursors,
-) -> Vec<Line> {
-    let mut lines = Vec::with_capacity(records.len());
-    for (at, stream, bytes) in records {
-        if duplicates.is_known(stream, at) {
-            continue;
-        }
-        position.0[index(stream)].advance(at);
-        lines.push(Line {
-            at,
-            instance: id.clone(),
-            stream,
-            text: String::from_utf8_lossy(&bytes).into_owned(),
-        });
-    }
-    lines
-}
-
-/// Parses a line's timestamp prefix, falling back to `last` because some drivers store none.
-fn parse(output: &LogOutput, last: Wall) -> (Wall, Stream, &[u8]) {
-    let (stream, bytes) = match output {
-        LogOutput::StdErr { message } => (Stream::Stderr, message),
-        LogOutput::StdOut { message }
-        | LogOutput::StdIn { message }
-        | LogOutput::Console { message } => (Stream::Stdout, message),
-    };
-
-    if let Some(space) = bytes.iter().take(40).position(|byte| *byte == b' ')
-        && let Ok(time) = std::str::from_utf8(&bytes[..space])
-        && let Some(at) = Wall::parse(time)
-    {
-        return (at, stream, &bytes[space + 1..]);
-    }
-    (last, stream, bytes)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn parse_strips_only_the_timestamp() {
-        let message = "2026-11-23T19:04:07.681030754Z hello  world\n".into();
-        let output = LogOutput::StdErr { message };
-        let (at, stream, text) = parse(&output, Wall(0));
-        assert_eq!(
-            (at, stream, text),
-            (
-                Wall(1_795_460_647_681),
-                Stream::Stderr,
-                &b"hello  world\n"[..]
-            )
-        );
-    }
-
-    #[test]
-    fn a_line_without_time_is_kept_whole() {
-        let output = LogOutput::StdOut {
-            message: "no time here".into(),
-        };
-        assert_eq!(
-            parse(&output, Wall(9)),
-            (Wall(9), Stream::Stdout, &b"no time here"[..])
-        );
-    }
 
     #[test]
     fn fragments_are_reassembled_per_stream_up_to_the_limit() {
@@ -427,40 +400,5 @@ mod tests {
         assert_eq!(lengths(2, b"end"), [5, 2 * FRAGMENT_BYTES + 3]);
         assert_eq!(lengths(64, b"\n"), [5, LINE_MAX]);
         assert_eq!(lengths(65, b""), [LINE_MAX, 5, FRAGMENT_BYTES]);
-    }
-
-    #[test]
-    fn reading_resumes_at_an_incomplete_line() {
-        let mut position = LogCursors::of([(Stream::Stderr, Wall(9000))].into_iter());
-        position.0[0].begin(Wall(5));
-        assert_eq!(position.resume_from(), Wall(5));
-        position.0[0].advance(Wall(5));
-        assert_eq!(position.resume_from(), Wall(9000));
-    }
-
-    #[test]
-    fn reading_again_repeats_no_line_and_loses_none_of_the_same_millisecond() {
-        let out = Stream::Stdout;
-        let err = Stream::Stderr;
-        let times = [
-            (out, 1),
-            (out, 5),
-            (err, 5),
-            (out, 5),
-            (out, 7),
-            (err, 6),
-            (err, 7),
-        ];
-        let all = times.map(|(stream, at)| (stream, Wall(at)));
-        for known in 0..=all.len() {
-            let mut duplicates = DuplicateFilter {
-                until: LogCursors::of(all[..known].iter().copied()),
-                passed: [0; 2],
-            };
-            let new = all
-                .into_iter()
-                .filter(|(stream, at)| !duplicates.is_known(*stream, *at));
-            assert_eq!(new.collect::<Vec<_>>(), all[known..], "{known} known");
-        }
     }
 }

@@ -82,9 +82,9 @@ const SMALLEST_RESERVATION: u64 = 6 * 1024 * 1024;
 /// limit.
 const PROCESSES_MAX: i64 = 4096;
 
-/// Rotation limits for Docker's otherwise unbounded log files. The log store has its own copy, so
-/// these only serve `docker logs`.
-const LOG_ROTATION_OPTIONS: [(&str, &str); 2] = [("max-size", "10m"), ("max-file", "2")];
+/// Rotation limits for Docker's otherwise unbounded log files. A burst waits in them until the log store has
+/// it, and a million lines fit.
+const LOG_ROTATION_OPTIONS: [(&str, &str); 2] = [("max-size", "100m"), ("max-file", "2")];
 
 pub(super) fn container_name(id: &InstanceId) -> String {
     format!("maelstrom-{id}")

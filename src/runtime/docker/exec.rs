@@ -67,7 +67,13 @@ pub(super) async fn start(
         let created = docker.create_exec(container, config).await?;
         docker.start_exec(&created.id, None).await
     });
-    match started.await.map_err(RuntimeError::from)? {
+    let started = match started.await {
+        Err(error) if error.is_conflict() && !is_running(shared, container).await => {
+            return Err(ExecError::Exited);
+        }
+        result => result.map_err(RuntimeError::from)?,
+    };
+    match started {
         StartExecResults::Attached { output, input } => {
             let output = output.map_ok(LogOutput::into_bytes);
             Ok(Pipes {
@@ -77,6 +83,11 @@ pub(super) async fn start(
         }
         StartExecResults::Detached => Err(ExecError::Detached),
     }
+}
+
+async fn is_running(shared: &Shared, container: &str) -> bool {
+    let state = shared.client.inspect(container).await.map(|it| it.state);
+    state.is_ok_and(|state| state.and_then(|it| it.running) == Some(true))
 }
 
 /// Whether root can access every file. Otherwise, the container's own user can copy more.

@@ -2,7 +2,7 @@
 //! calls.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 
 use maelstrom_base::id::InstanceId;
@@ -33,8 +33,6 @@ pub(super) struct Instance {
     pub(super) container: OnceLock<String>,
     /// Process id on this machine; 0 if unknown.
     pub(super) pid: OnceLock<i64>,
-    /// Whether the container has a TTY. Not set for an adopted container.
-    pub(super) has_tty: OnceLock<bool>,
     /// The port that the container listens on. Set only with host networking.
     host_port: OnceLock<u16>,
     /// The image's health check.
@@ -52,6 +50,8 @@ pub(super) struct Instance {
     state: Mutex<LifecycleState>,
     /// Canceled once the process has exited.
     pub(super) ended: CancellationToken,
+    /// Counts the reads of its output.
+    pub(super) log_batches: AtomicU64,
     /// Canceled once all output is in the log store.
     pub(super) captured: CancellationToken,
     /// Locked during a start, freeze, thaw or stop.
@@ -80,7 +80,6 @@ impl Instance {
         Self {
             id,
             container: OnceLock::new(),
-            has_tty: OnceLock::new(),
             pid: OnceLock::new(),
             host_port: OnceLock::new(),
             check: OnceLock::new(),
@@ -91,6 +90,7 @@ impl Instance {
             is_oom_pending: AtomicBool::new(false),
             state: Mutex::default(),
             ended: CancellationToken::new(),
+            log_batches: AtomicU64::new(0),
             captured: CancellationToken::new(),
             frozen: Arc::default(),
             snapshot_sequence: watch::Sender::default(),

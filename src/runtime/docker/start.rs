@@ -414,7 +414,6 @@ pub(super) async fn prepare(
     } else {
         unless_cancelled(spec, reply, provide(shared, image, progress)).await?
     };
-    _ = instance.has_tty.set(image.container.tty);
 
     let undeclared = volumes::undeclared(shared.owner.cluster, &spec.component, &metadata.volumes);
     if !undeclared.is_empty() {
@@ -735,13 +734,13 @@ impl Shared {
         inspected: &ContainerInspectResponse,
         is_new: bool,
     ) {
-        let state = inspected.state.clone().unwrap_or_default();
+        let inspected = inspected.clone();
         let shared = Arc::clone(self);
         let instance = Arc::clone(instance);
         maelstrom_io::telemetry::spawn("docker-logs", async move {
             tokio::select! {
                 () = shared.closed.cancelled() => {}
-                () = capture::follow(&shared, &instance, &state, is_new) => {}
+                () = capture::follow(&shared, &instance, &inspected, is_new) => {}
             }
         });
     }

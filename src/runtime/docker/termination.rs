@@ -22,12 +22,8 @@ use super::retention::release;
 use super::retry::RetryBackoff;
 use super::signals::{self, SignalTargets};
 use super::volumes::name_of;
-use super::{Shared, parking, thaw};
+use super::{Shared, capture, parking, thaw};
 use crate::{RuntimeError, RuntimeEvent};
-
-/// How long the exit event and container removal wait for the final output. This takes about 10 ms,
-/// or longer under CPU or disk load.
-const OUTPUT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Attempts and interval for polling the OOM-killed flag, which can lag the exit, especially on
 /// cgroup v2. Delays the instance's restart.
@@ -54,8 +50,7 @@ pub(super) fn report(shared: &Arc<Shared>, instance: Arc<Instance>) {
             find_out_of_memory(&shared, &instance).await;
         }
 
-        // On timeout, report the exit without the remaining output.
-        drop(tokio::time::timeout(OUTPUT_TIMEOUT, instance.captured.cancelled()).await);
+        capture::await_output(&shared, &instance).await;
         shared.files.remove(&instance.id);
 
         let exit = instance.exit();
@@ -125,7 +120,7 @@ pub(super) async fn stop(
         terminate(shared, Some(&instance), container, signal, grace).await?;
     }
 
-    drop(tokio::time::timeout(OUTPUT_TIMEOUT, instance.captured.cancelled()).await);
+    capture::await_output(shared, &instance).await;
     release_or_retry(shared, container).await?;
     // The container has exited, whether or not Docker reported it.
     if instance.set_ended(None) {

@@ -27,6 +27,7 @@ use crate::support::contract::{
 use crate::support::daemon::free_port;
 use crate::support::image::{self, TestImage};
 
+mod capture;
 mod image_load;
 mod parking;
 

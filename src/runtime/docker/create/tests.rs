@@ -77,7 +77,7 @@ fn docker_log_files_are_bounded_by_default() {
     let options = config(made(|_| {}))
         .and_then(|log| log.config)
         .expect("options");
-    assert_eq!(options.get("max-size").map(String::as_str), Some("10m"));
+    assert_eq!(options.get("max-size").map(String::as_str), Some("100m"));
     let own = made(|component| _ = component.log.options.insert("max-size".into(), "1g".into()));
     let options = config(own).and_then(|log| log.config).expect("options");
     assert_eq!(options.get("max-size").map(String::as_str), Some("1g"));
