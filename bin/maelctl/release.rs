@@ -4,13 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use maelstrom_admin::api::{
-    CertificateState, EventQuery, LogLine, LogQuery, PlannedChange, ProjectPlan, ProjectView,
-    ReleaseQuery, ReleaseState, ServicePhase, SourceView, restore_advice,
+    CertificateState, LogLine, LogQuery, PlannedChange, ProjectPlan, ProjectView, ReleaseQuery,
+    ReleaseState, ServicePhase, SourceView, restore_advice,
 };
 use maelstrom_admin::client::ClientError;
 use maelstrom_base::text::Join;
-use maelstrom_base::time::Wall;
-use maelstrom_model::event_kind::EventKind;
 use maelstrom_router::pattern::is_localhost;
 
 use crate::context::Context;
@@ -359,12 +357,18 @@ pub(crate) async fn report_outcome(view: &ProjectView, context: &Context) -> Res
     let mut hint = "check `maelctl events` for details".to_owned();
     if let Some(component) = &view.failed {
         // The outcome matters more than an error from fetching its logs.
-        let log = failure_log(component, view, context).await;
-        for line in log.unwrap_or_default() {
+        let log = failure_log(component, view, context)
+            .await
+            .unwrap_or_default();
+        for line in &log {
             let mark = if line.stream == "system" { '*' } else { '|' };
             context.print_status(&format!("{} {mark} {}", line.instance, line.text));
         }
-        hint = format!("for more output, run `maelctl logs {component}`");
+        hint = if log.is_empty() {
+            format!("for more output, run `maelctl logs {component}`")
+        } else {
+            format!("for more output, run `maelctl logs {component} --release {name}/{number}`")
+        };
     }
 
     let outcome = if view.halted {
@@ -403,9 +407,15 @@ fn with_next_steps(mut text: String, view: &ProjectView) -> String {
         return with_restore_advice(text, &view.restore_commands);
     }
     if !view.restore_commands.is_empty() {
-        // A new image that is still running would upgrade the restored files again.
+        // A new image that is still running would upgrade the restored files again. A first release has
+        // nothing to go back to.
+        let then = if view.halted && view.kept.is_empty() {
+            String::new()
+        } else {
+            format!(" && maelctl rollback {name}")
+        };
         text += &format!(
-            "\nto restore the data too, which discards all writes since the snapshot, run `maelctl stop {name} && {} && maelctl rollback {name}`",
+            "\nto restore the data too, which discards all writes since the snapshot, run `maelctl stop {name} && {}{then}`",
             view.restore_commands.join(" && ")
         );
     }
@@ -424,57 +434,22 @@ pub(crate) fn with_restore_advice(hint: String, commands: &[String]) -> String {
     [hint].into_iter().chain(advice).join("\n")
 }
 
-/// The instances of the version that failed: those that have started since the release began, except
-/// for its rollback.
-async fn failed_instances(
-    component: &str,
-    view: &ProjectView,
-    context: &Context,
-) -> Result<BTreeSet<String>, ClientError> {
-    let client = &context.client;
-    let query = EventQuery {
-        component: component.parse().ok(),
-        since: Wall::parse(&view.began_at),
-        ..EventQuery::default()
-    };
-    let mut events = client.events(&query).await?;
-    let starts = [EventKind::Starting, EventKind::Moved].map(|kind| kind.to_string());
-    let mut started = BTreeSet::new();
-    while let Ok(Some(event)) = events.next().await {
-        if starts.contains(&event.kind) {
-            started.insert(event.subject);
-        }
-    }
-
-    // The rollback removes a new component, but not its logs.
-    if !view.halted
-        && let Ok(restored) = client.rollout(component).await
-    {
-        for instance in client.instances(query.component.as_ref()).await?.items {
-            if instance.version == restored.version {
-                started.remove(&instance.id);
-            }
-        }
-    }
-    Ok(started)
-}
-
 /// The last lines of the instance that failed.
 async fn failure_log(
     component: &str,
     view: &ProjectView,
     context: &Context,
 ) -> Result<Vec<LogLine>, ClientError> {
-    let failed = failed_instances(component, view, context).await?;
     let query = LogQuery {
-        since: Wall::parse(&view.began_at),
+        release: Some(format!("{}/{}", view.name, view.number)),
         tail: Some(SEARCHED_LOG_LINES),
         ..LogQuery::default()
     };
     let mut stream = context.client.logs(component, &query).await?;
     let mut lines = Vec::new();
     while let Ok(Some(line)) = stream.next().await {
-        if failed.contains(&line.instance) {
+        // The others are notices about the response.
+        if !line.instance.is_empty() {
             lines.push(line);
         }
     }

@@ -11,6 +11,7 @@ mod instance_worker;
 pub(crate) mod labels;
 pub(crate) mod memory;
 pub(crate) mod parking;
+mod request_log;
 pub(crate) mod route_probe;
 pub(crate) mod rpc;
 mod runtime_events;
@@ -116,7 +117,12 @@ impl Agent {
             is_isolated: config.isolated,
         };
 
-        let admission = AdmissionHandle::new(context, messages.clone(), Arc::clone(&inbox.missed));
+        let admission = AdmissionHandle::new(
+            context,
+            messages.clone(),
+            Arc::clone(&inbox.missed),
+            &opened.logs,
+        );
         let admission: Arc<dyn Admission> = Arc::new(admission);
         let options = maelstrom_proxy::Options {
             trusted_proxies: config.trusted_proxies.clone(),

@@ -8,8 +8,9 @@ use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
-use http::HeaderValue;
+use http::{HeaderValue, Method};
 pub use maelstrom_activation::Purpose;
 pub use maelstrom_activation::endpoints::Use;
 use maelstrom_activation::endpoints::{Endpoint, EndpointSet};
@@ -19,6 +20,7 @@ use maelstrom_model::Component;
 use maelstrom_model::failure::Failure;
 pub use maelstrom_placement::forwarding::Destination;
 pub use maelstrom_placement::routes::OutstandingRequest;
+use maelstrom_router::RouteTarget;
 use tokio::sync::SemaphorePermit;
 
 use crate::components::LiveComponent;
@@ -74,6 +76,23 @@ impl PermitRequest {
 /// The instance that issued the permit, or `None` if the event should be forwarded to a peer. After
 /// `None`, the caller must call [`Admission::forward_ended`].
 pub type WaitResult = Result<Option<Arc<Endpoint>>, Failure>;
+
+/// A request that was slow or has failed.
+#[derive(Debug)]
+pub struct NotableRequest<'a> {
+    pub route: &'a RouteTarget,
+    pub method: &'a Method,
+    /// Without the query.
+    pub path: &'a str,
+    pub status: u16,
+    /// The time until the response began.
+    pub took: Duration,
+    pub is_error: bool,
+    /// The instance that responded.
+    pub instance: Option<&'a InstanceId>,
+    /// The error code, if none did.
+    pub error: Option<&'static str>,
+}
 
 /// The data plane's interface to the node state machine.
 pub trait Admission: fmt::Debug + Send + Sync + 'static {
@@ -182,6 +201,11 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
     /// Reports that a redirected event was sent to a peer, was queued again or has ended.
     fn forward_ended(&self, component: &ComponentName) {
         let _ = component;
+    }
+
+    /// Reports a request that entered at this node, and was slow or has failed.
+    fn notable(&self, request: &NotableRequest<'_>) {
+        let _ = request;
     }
 
     /// Reports that an event was rejected for exceeding the component's body size limit.

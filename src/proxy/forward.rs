@@ -303,7 +303,7 @@ impl Forwarder {
         let is_client_request =
             component.kind == Kind::Service && !is_grpc && !origin.is_internal();
         let tracked = (!origin.is_internal())
-            .then(|| RequestOutcome::begin(&*self.admission, &live.1, Some(&request)));
+            .then(|| RequestOutcome::begin(&*self.admission, &live.1, Some((target, &request))));
         let departure = delivery.departure_guard();
         let outcome = delivery.run(&mut sender, dispatch, request).await;
         departure.end(&outcome);
@@ -329,7 +329,9 @@ impl Forwarder {
         };
 
         match (tracked, &result) {
-            (Some(tracked), Ok((response, _))) => tracked.responded(response.status()),
+            (Some(tracked), Ok((response, timing))) => {
+                tracked.responded(response.status(), &timing.instance)
+            }
             (Some(tracked), Err(failure)) => tracked.failed(failure),
             (None, _) => {}
         }

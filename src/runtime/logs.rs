@@ -1,5 +1,5 @@
-//! Log store: instance output, access logs and the event log, with bounded disk usage and live
-//! tailing.
+//! Log store: instance output, access logs, slow and failed requests, and the event log, with bounded
+//! disk usage and live tailing.
 //!
 //! Logs outlive instances and the daemon. Text is stored verbatim.
 
@@ -60,6 +60,8 @@ pub enum LogKind {
     Output,
     /// One line for each request to a component.
     Access,
+    /// The slow requests to a component as [`Stream::Stdout`], and the failed ones as [`Stream::Stderr`].
+    Requests,
     /// Event log entries. Unlike other logs, these are not named after a component.
     Events,
 }
@@ -83,6 +85,7 @@ impl LogName {
         let (name, kind) = match text.split_once('.') {
             None => (text, LogKind::Output),
             Some((name, "access")) => (name, LogKind::Access),
+            Some((name, "requests")) => (name, LogKind::Requests),
             Some((name, "events")) => (name, LogKind::Events),
             Some(_) => return None,
         };
@@ -98,6 +101,7 @@ impl fmt::Display for LogName {
         let suffix = match self.kind {
             LogKind::Output => "",
             LogKind::Access => ".access",
+            LogKind::Requests => ".requests",
             LogKind::Events => ".events",
         };
         write!(f, "{}{suffix}", self.name)
@@ -158,8 +162,8 @@ struct WriteBuffer {
     lines: Vec<Line>,
     /// Total text size in bytes.
     bytes: usize,
-    /// Number of messages dropped because the buffer was full.
-    lost: u64,
+    /// The messages dropped because the buffer was full.
+    lost: Option<Gap>,
     /// LRU sequence number of the last access.
     used: u64,
 }
@@ -167,8 +171,34 @@ struct WriteBuffer {
 #[derive(Debug)]
 struct LogWriter {
     segments: Segments,
-    /// Lines that could not be written since the last successful write.
-    lost: u64,
+    /// The lines that could not be written since the last successful write.
+    lost: Option<Gap>,
+}
+
+/// Lines that were not stored, with the times of the oldest and the newest.
+#[derive(Debug, Clone, Copy)]
+struct Gap {
+    count: u64,
+    first: Wall,
+    last: Wall,
+}
+
+impl Gap {
+    fn of(line: &Line) -> Self {
+        Self {
+            count: 1,
+            first: line.at,
+            last: line.at,
+        }
+    }
+
+    fn add_to(self, total: &mut Option<Self>) {
+        *total = Some(total.map_or(self, |total| Self {
+            count: total.count + self.count,
+            first: total.first.min(self.first),
+            last: total.last.max(self.last),
+        }));
+    }
 }
 
 impl Log {
@@ -186,7 +216,9 @@ impl Log {
         drop(waiting);
 
         stored.write(self, earlier);
-        stored.lost += lost;
+        if let Some(lost) = lost {
+            lost.add_to(&mut stored.lost);
+        }
         stored.write(self, lines);
         stored
     }
@@ -198,19 +230,17 @@ impl LogWriter {
         for line in lines {
             split(line, &mut ready);
         }
-        let Some(first) = ready.first() else { return };
-        let count = ready.len() as u64;
+        let Some(next) = ready.first() else { return };
+        let count = ready.len();
 
-        if self.lost > 0 {
-            let text = format!(
-                "{} preceding lines could not be written to the log",
-                self.lost
-            );
+        if let Some(Gap { count, first, last }) = self.lost {
             let gap = Line {
-                at: first.at,
-                instance: first.instance.clone(),
+                at: next.at,
+                instance: next.instance.clone(),
                 stream: Stream::System,
-                text,
+                text: format!(
+                    "{count} preceding lines could not be written to the log, from {first:.3} to {last:.3}"
+                ),
             };
             ready.insert(0, gap);
         }
@@ -218,15 +248,17 @@ impl LogWriter {
         let shared = &log.shared;
         let running = *shared.running.lock();
         match self.segments.write(&ready, running, shared.retention.bytes) {
-            Ok(()) => self.lost = 0,
+            Ok(()) => self.lost = None,
             Err(error) => {
-                if self.lost == 0 {
+                if self.lost.is_none() {
                     tracing::warn!(
                         log = %log.name, error = &error as &dyn std::error::Error,
                         "cannot write to the instance log file"
                     );
                 }
-                self.lost += count;
+                for line in &ready[ready.len() - count..] {
+                    Gap::of(line).add_to(&mut self.lost);
+                }
             }
         }
 
@@ -342,15 +374,26 @@ impl LogStore {
         );
     }
 
+    /// Appends to the log of slow and failed requests. Non-blocking, like [`LogStore::system`].
+    pub fn request(&self, line: Line) {
+        let name = LogName {
+            kind: LogKind::Requests,
+            name: line.instance.component(),
+        };
+        self.write_soon(&name, line);
+    }
+
     fn write_soon(&self, name: &LogName, line: Line) {
         let log = self.log(name);
         let mut waiting = log.waiting.lock();
         let is_full = match name.kind {
             LogKind::Output => waiting.lines.len() >= BUFFERED_LINES_MAX,
-            LogKind::Access | LogKind::Events => waiting.bytes >= BUFFERED_BYTES_MAX,
+            LogKind::Access | LogKind::Requests | LogKind::Events => {
+                waiting.bytes >= BUFFERED_BYTES_MAX
+            }
         };
         if is_full {
-            waiting.lost += 1;
+            Gap::of(&line).add_to(&mut waiting.lost);
             return;
         }
 
@@ -426,7 +469,7 @@ impl LogStore {
                 waiting: Mutex::default(),
                 stored: Mutex::new(LogWriter {
                     segments: Segments::new(&self.shared.dir, name),
-                    lost: 0,
+                    lost: None,
                 }),
             })
         });
@@ -465,11 +508,12 @@ impl OpenLogs {
 }
 
 /// Splits a text at line feeds and at [`LINE_MAX`], on character boundaries.
-fn split(line: Line, into: &mut Vec<Line>) {
+fn split(mut line: Line, into: &mut Vec<Line>) {
     let text = line.text.strip_suffix('\n').unwrap_or(&line.text);
     if text.len() <= LINE_MAX && !text.contains('\n') {
-        let text = text.strip_suffix('\r').unwrap_or(text).to_owned();
-        into.push(Line { text, ..line });
+        let length = text.strip_suffix('\r').unwrap_or(text).len();
+        line.text.truncate(length);
+        into.push(line);
         return;
     }
 

@@ -1,4 +1,5 @@
-//! `maelctl logs`: prints and searches the output of components, and their access logs.
+//! `maelctl logs`: prints and searches the output of components, their slow and failed requests, and
+//! their access logs.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -26,6 +27,8 @@ Examples:
   maelctl logs --since 2d --grep '(?i)error|timeout'
   maelctl logs web --grep ZeroDivisionError -B 20
   maelctl logs --run nightly/2026-11-28T02:00:00Z
+  maelctl logs --release shop/3
+  maelctl logs shop --requests --since 'yesterday 23:00'
   maelctl logs hello --access --since 1d | goaccess --log-format=COMBINED -
   maelctl logs hello --stream stderr --raw
   maelctl logs hello -o json | jq -r .text
@@ -64,11 +67,17 @@ pub(crate) struct Args {
     /// Show the logs of one scheduled run, using an ID from `maelctl es show NAME`
     #[arg(long, value_name = "ID")]
     run: Option<String>,
+    /// Show the logs of the instances that one release has started
+    #[arg(long, value_name = "PROJECT/NUMBER", conflicts_with = "run")]
+    release: Option<String>,
+    /// Show the HTTP requests that failed or took a second or more
+    #[arg(long, conflicts_with_all = ["stream", "access", "run"])]
+    requests: bool,
     /// Show the HTTP access log, which the component's `access_log` field enables
-    #[arg(long, conflicts_with_all = ["stream", "instance", "run"])]
+    #[arg(long, conflicts_with_all = ["stream", "instance", "run", "release"])]
     access: bool,
-    /// Number of most recent lines to show, or `all` for up to 100000 [default: 100, or all with --since
-    /// or --run]
+    /// Number of most recent lines to show, or `all` for up to 100000 [default: 100, or all with --since,
+    /// --run or --release]
     #[arg(short = 'n', long, value_name = "LINES", value_parser = tail)]
     tail: Option<u32>,
     /// Filter logs by instance
@@ -104,7 +113,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
         return Err(Failure::usage("this command does not support -o yaml")
             .hint("use -o json, which prints one object per line"));
     }
-    if args.instance.is_some() || args.run.is_some() {
+    if args.instance.is_some() || args.run.is_some() || args.release.is_some() {
         args.selection.default_to_cluster();
     }
 
@@ -122,13 +131,16 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
         before: args.before_context.or(args.context_lines),
         after: args.after_context.or(args.context_lines),
         run: args.run.clone(),
+        release: args.release.clone(),
+        page: false,
         tail: args.tail,
         follow: args.follow,
         instance: args.instance.clone(),
         stream: args
             .stream
             .clone()
-            .or_else(|| args.access.then(|| "access".to_owned())),
+            .or_else(|| args.access.then(|| "access".to_owned()))
+            .or_else(|| args.requests.then(|| "requests".to_owned())),
     };
     if !args.follow {
         return print(query, &args, context).await;
@@ -181,7 +193,7 @@ async fn print(query: LogQuery, args: &Args, context: &Context) -> Result<(), Fa
         }
 
         is_empty = false;
-        let text = text(&line, args.raw, args.timestamps, context);
+        let text = text(&line, args, context);
         context.stream(&line, &text, &text)?;
     }
 
@@ -190,7 +202,7 @@ async fn print(query: LogQuery, args: &Args, context: &Context) -> Result<(), Fa
     } else if is_empty && args.tail != Some(0) {
         let names = query.components.unwrap_or_default();
         let names: Vec<_> = names.split_terminator(',').collect();
-        context.print_status(&no_lines_message(&names, args.access));
+        context.print_status(&no_lines_message(&names, args));
     }
 
     if partial {
@@ -200,13 +212,15 @@ async fn print(query: LogQuery, args: &Args, context: &Context) -> Result<(), Fa
     }
 }
 
-fn no_lines_message(names: &[&str], access: bool) -> String {
+fn no_lines_message(names: &[&str], args: &Args) -> String {
     let of = match names {
         [] => String::new(),
         [name] => format!(" for component {name}"),
         names => format!(" for components {}", names.join(", ")),
     };
-    if access {
+    if args.requests {
+        format!("no slow or failed requests{of}")
+    } else if args.access {
         format!(
             "no log lines{of}; if the access log is off, add `x-maelstrom: {{access_log: combined}}` to \
              the service, or outside a project, run `maelctl comp set NAME --access-log combined`"
@@ -216,7 +230,7 @@ fn no_lines_message(names: &[&str], access: bool) -> String {
     }
 }
 
-fn text(line: &LogLine, raw: bool, timestamps: bool, context: &Context) -> String {
+fn text(line: &LogLine, args: &Args, context: &Context) -> String {
     // Strip control characters only when writing to a terminal; files and pipes get the original
     // text.
     let text = if context.terminal {
@@ -224,14 +238,17 @@ fn text(line: &LogLine, raw: bool, timestamps: bool, context: &Context) -> Strin
     } else {
         Cow::Borrowed(line.text.as_str())
     };
-    let at = if timestamps {
+    let at = if args.timestamps || args.requests {
         format!("{} ", line.at)
     } else {
         String::new()
     };
 
-    if raw || line.stream == "access" {
+    if args.raw || args.access {
         return format!("{at}{text}");
+    }
+    if args.requests {
+        return format!("{at}{} {text}", line.component);
     }
     let mark = if line.stream == "system" { '*' } else { '|' };
     format!("{at}{} {} {mark} {text}", line.node, line.instance)

@@ -27,6 +27,9 @@ pub struct Overview {
     /// The role of the caller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<Open<Role>>,
+    /// Whether the caller's token is limited to some projects.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub scoped: bool,
     pub health: HealthView,
     /// Whether a rotation of the cluster key is in progress.
     #[serde(default)]
@@ -312,6 +315,9 @@ pub struct ScheduleSummary {
 /// A run of a schedule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RunSummary {
+    /// The run's ID without the schedule's name and the slash.
+    #[serde(default)]
+    pub id: String,
     pub planned: u64,
     pub took_ms: u64,
     pub status: Open<RunState>,

@@ -200,7 +200,14 @@ pub struct LogQuery {
     /// Send only lines of this run, such as `nightly/2026-11-28T02:00:00Z`.
     #[serde(deserialize_with = "text")]
     pub run: Option<String>,
-    /// Number of trailing lines to send. Defaults to 100, or to the maximum with `since` or `run`.
+    /// Send only lines of the instances that this release has started, such as `shop/3`.
+    #[serde(deserialize_with = "text")]
+    pub release: Option<String>,
+    /// Send the newest lines by time, and all of the oldest one's millisecond even beyond `tail`. For the
+    /// next page, set `until` to the millisecond before that.
+    #[serde(deserialize_with = "flag", skip_serializing_if = "std::ops::Not::not")]
+    pub page: bool,
+    /// Number of trailing lines to send. Defaults to 100, or to the maximum with `since`, `run` or `release`.
     #[param(maximum = 100_000)]
     #[serde(deserialize_with = "at_most::<TAIL_MAX, _>")]
     pub tail: Option<u32>,
@@ -210,7 +217,8 @@ pub struct LogQuery {
     /// Send only lines of this instance, which may be gone already.
     #[param(value_type = Option<String>)]
     pub instance: Option<InstanceId>,
-    /// Send only lines of this stream: `stdout`, `stderr` or `system`; or `access` for the access log.
+    /// Send only lines of this stream: `stdout`, `stderr` or `system`. `access` selects the access log,
+    /// and `requests` the slow and failed requests.
     #[serde(deserialize_with = "log_stream")]
     pub stream: Option<String>,
 }
@@ -318,9 +326,9 @@ fn write_time<S: Serializer>(at: &Option<Wall>, serializer: S) -> Result<S::Ok, 
 fn log_stream<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
     let stream = String::deserialize(deserializer)?;
     match stream.as_str() {
-        "stdout" | "stderr" | "system" | "access" => Ok(Some(stream)),
+        "stdout" | "stderr" | "system" | "access" | "requests" => Ok(Some(stream)),
         _ => Err(de::Error::custom(
-            "expected `stdout`, `stderr`, `system` or `access`",
+            "expected `stdout`, `stderr`, `system`, `access` or `requests`",
         )),
     }
 }

@@ -493,7 +493,7 @@ pub struct LogLine {
     pub component: String,
     /// The id of the instance that wrote the line, or that it is about.
     pub instance: String,
-    /// The log stream: `stdout`, `stderr`, `system` or `access`.
+    /// The log stream: `stdout`, `stderr`, `system` or `access`; for a request, `slow` or `failed`.
     pub stream: String,
     pub text: String,
     /// Whether this entry is a notice that a node's log lines are missing from the response.

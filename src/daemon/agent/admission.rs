@@ -22,11 +22,13 @@ use maelstrom_model::node_mode::NodeMode;
 use maelstrom_node::ClusterView;
 use maelstrom_placement::scheduler;
 use maelstrom_proxy::admission::{
-    Admission, Destination, OutstandingRequest, PermitRequest, WaitResult,
+    Admission, Destination, NotableRequest, OutstandingRequest, PermitRequest, WaitResult,
 };
 use maelstrom_proxy::components::ComponentLookup as _;
+use maelstrom_runtime::logs::LogStore;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};
 
+use super::request_log::RequestLog;
 use super::task::{INBOX_CAPACITY, Message};
 use crate::context::Context;
 
@@ -48,6 +50,7 @@ pub(crate) struct AdmissionHandle {
     restart_waiters: Semaphore,
     /// Separate, so that a long move leaves room for the events of other projects.
     move_waiters: Semaphore,
+    request_log: Arc<RequestLog>,
 }
 
 impl AdmissionHandle {
@@ -55,6 +58,7 @@ impl AdmissionHandle {
         context: &Arc<Context>,
         messages: mpsc::Sender<Message>,
         missed: Arc<AtomicBool>,
+        logs: &Arc<LogStore>,
     ) -> Self {
         Self {
             context: Arc::clone(context),
@@ -65,6 +69,7 @@ impl AdmissionHandle {
             tickets: AtomicU64::new(1),
             restart_waiters: Semaphore::new(RESTART_WAITERS_MAX),
             move_waiters: Semaphore::new(RESTART_WAITERS_MAX),
+            request_log: RequestLog::new(logs),
         }
     }
 
@@ -318,6 +323,16 @@ impl Admission for AdmissionHandle {
 
     fn forward_ended(&self, component: &ComponentName) {
         self.send(component, ActivationInput::ForwardEnded);
+    }
+
+    fn notable(&self, request: &NotableRequest<'_>) {
+        self.request_log.record(request, |instance| {
+            let status = self.view.status();
+            let mut reports = status.loads.get(&instance.component())?.iter();
+            let (node, _) = reports
+                .find(|(_, load)| load.instances.iter().any(|it| it.id == instance.as_str()))?;
+            Some(status.node_name(*node))
+        });
     }
 
     fn too_large(&self, component: &ComponentName) {

@@ -62,19 +62,9 @@ pub(super) async fn get_events(
     check_range(query.since, query.until)?;
 
     let tail = query.tail.unwrap_or(EVENTS_MAX) as usize;
-    let (mut all, mut live_events) = context.event_log.follow(&filter);
-    let mut views = Vec::new();
-    for line in stored_events(&context, &filter, tail, all.len()).await {
-        match event_archive::parse(&line.text) {
-            Some(record) => all.extend(filter.takes(&record).then(|| Arc::new(record))),
-            None => views.push(gap(line.at, line.node, line.text)),
-        }
-    }
-
-    // Deduplicate: several nodes may store the same entry, or report the same occurrence.
-    all.sort_by_key(|record| (record.entry.at, identity(record)));
-    let mut sent = BTreeSet::new();
-    all.retain(|record| sent.insert(key(record)));
+    let (recent, mut live_events) = context.event_log.follow(&filter);
+    let (all, mut views) = with_stored(&context, &filter, tail, recent).await;
+    let sent: BTreeSet<_> = all.iter().map(|record| key(record)).collect();
     let last = &all[all.len().saturating_sub(tail)..];
     views.extend(last.iter().map(|record| view(record, &shared)));
 
@@ -116,6 +106,28 @@ pub(super) async fn get_events(
     Ok(permit.lines(receiver))
 }
 
+/// Adds the archived events to `all` that are in memory. Returns them oldest first, and the notices of gaps.
+async fn with_stored(
+    context: &ApiContext,
+    filter: &Filter,
+    tail: usize,
+    mut all: Vec<Arc<EventRecord>>,
+) -> (Vec<Arc<EventRecord>>, Vec<EventView>) {
+    let mut gaps = Vec::new();
+    for line in stored_events(context, filter, tail, all.len()).await {
+        match event_archive::parse(&line.text) {
+            Some(record) => all.extend(filter.takes(&record).then(|| Arc::new(record))),
+            None => gaps.push(gap(line.at, line.node, line.text)),
+        }
+    }
+
+    // Deduplicate: several nodes may store the same entry, or report the same occurrence.
+    all.sort_by_key(|record| (record.entry.at, identity(record)));
+    let mut seen = BTreeSet::new();
+    all.retain(|record| seen.insert(key(record)));
+    (all, gaps)
+}
+
 /// An entry's origin node, incarnation and sequence number.
 type EventId = (NodeId, u64, u64);
 
@@ -136,6 +148,14 @@ fn key(record: &EventRecord) -> DedupKey {
 }
 
 impl ApiContext {
+    /// The events that any live node has stored, oldest first.
+    pub(super) async fn recorded_events(&self, filter: &Filter) -> Vec<Arc<EventRecord>> {
+        let recent = self.event_log.read(filter);
+        with_stored(self, filter, EVENTS_MAX as usize, recent)
+            .await
+            .0
+    }
+
     /// The most recent events for a component.
     pub(super) fn events_of(&self, component: &ComponentName) -> Vec<EventView> {
         let filter = Filter {

@@ -19,6 +19,8 @@ use crate::agent::source_logs::{duration_of_run, end_of_run};
 use crate::monitor::cluster_logs::gather;
 use crate::monitor::logs;
 
+mod release;
+
 /// Default number of lines; fits a large terminal.
 const DEFAULT_TAIL: u32 = 100;
 
@@ -88,6 +90,8 @@ async fn send(
     let mut selection = selection(names.clone(), &query)?;
     if let Some(run) = &query.run {
         select_run(context, run, &mut selection).await?;
+    } else if let Some(release) = &query.release {
+        release::select(context, release, &mut selection).await?;
     }
 
     let follow = query.follow && query.until.is_none();
@@ -158,15 +162,16 @@ async fn has_lines(context: &ApiContext, name: &ComponentName) -> bool {
 
 fn selection(names: BTreeSet<ComponentName>, query: &LogQuery) -> Result<LogFilter, ApiError> {
     check_range(query.since, query.until)?;
-    let is_range = query.since.is_some() || query.run.is_some();
+    let is_range = query.since.is_some() || query.run.is_some() || query.release.is_some();
     let stream = query.stream.as_deref();
     let streams = [Stream::Stdout, Stream::Stderr, Stream::System];
     let selection = LogFilter {
-        kind: if stream == Some("access") {
-            LogKind::Access
-        } else {
-            LogKind::Output
+        kind: match stream {
+            Some("access") => LogKind::Access,
+            Some("requests") => LogKind::Requests,
+            _ => LogKind::Output,
         },
+        is_page: query.page,
         names,
         instance: query.instance.clone(),
         stream: streams
@@ -250,7 +255,7 @@ async fn select_run(
     let ends = LogFilter {
         names: selection.names.clone(),
         stream: Some(Stream::System),
-        grep: Some(regex_lite::escape(&end_of_run(id)).replace(r"\-", "-")),
+        grep: Some(regex::escape(&end_of_run(id))),
         tail: ATTEMPTS_MAX,
         ..LogFilter::default()
     };

@@ -46,6 +46,7 @@ fn overview(
     let is_visible = visibility(context, caller);
     let mut overview = context.monitor.overview(samples, is_visible);
     overview.role = Some(caller.role().into());
+    overview.scoped = !caller.has_all();
 
     let definitions = context.catalog.read();
     for source in definitions.sources.values().map(|entry| &entry.value) {

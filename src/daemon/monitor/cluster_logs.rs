@@ -57,11 +57,10 @@ pub(crate) async fn gather(agent: &Agent, selection: LogFilter, follow: bool) ->
     let down = context.cluster.names(&context.cluster.down_nodes());
     let bytes = Some(LogRequest::byte_limit(live_peers.len() + 1));
     let kind = selection.kind;
-    let max = if kind == LogKind::Events {
-        usize::MAX
-    } else {
-        selection.tail
-    };
+    let mut merged = selection.clone();
+    if kind == LogKind::Events {
+        merged.tail = usize::MAX;
+    }
     let request = LogRequest {
         selection: LogFilter { bytes, ..selection },
         follow,
@@ -114,7 +113,7 @@ pub(crate) async fn gather(agent: &Agent, selection: LogFilter, follow: bool) ->
     MergedLogs {
         seen: seen.into_iter().cloned().collect(),
         notes,
-        lines: logs::merge(tails, max),
+        lines: logs::merge(tails, &merged),
         rest: follow.map(|follow| (follower, follow, peers)),
     }
 }

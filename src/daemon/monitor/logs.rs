@@ -18,7 +18,8 @@ use maelstrom_io::disk::on_disk;
 use maelstrom_model::terminal::sanitized;
 use maelstrom_proxy::PeerStream;
 use maelstrom_runtime::logs::{
-    FollowEvent, LINE_MAX, Line, LogKind, LogStore, LogSubscription, Search, SearchResult, Stream,
+    FollowEvent, LINE_MAX, Line, LogFilter, LogKind, LogStore, LogSubscription, Search,
+    SearchResult, Stream,
 };
 use maelstrom_transport::{DataReader, Transport};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _, BufWriter};
@@ -122,6 +123,7 @@ fn search_warnings(found: &SearchResult, kind: LogKind, node: &str) -> Vec<LogLi
         let what = match kind {
             LogKind::Output => format!("the log of {name} begins"),
             LogKind::Access => format!("the access log of {name} begins"),
+            LogKind::Requests => format!("the slow and failed requests to {name} begin"),
             LogKind::Events => format!("the events for {name} begin"),
         };
         let text = format!("on node {node}, {what} at {at}; older entries were removed");
@@ -180,11 +182,20 @@ fn log_line(line: &Line, kind: LogKind, node: &NodeName) -> LogLine {
             line.stream.to_string(),
             sanitized(&line.text).into_owned(),
         ),
-        LogKind::Access | LogKind::Events if line.stream == Stream::System => {
+        LogKind::Access | LogKind::Requests | LogKind::Events if line.stream == Stream::System => {
             (String::new(), line.stream.to_string(), line.text.clone())
         }
         // Access log lines are written by the node and already escaped.
         LogKind::Access => (String::new(), "access".to_owned(), line.text.clone()),
+        LogKind::Requests => {
+            let is_failed = line.stream == Stream::Stderr;
+            let stream = if is_failed { "failed" } else { "slow" };
+            (
+                line.instance.to_string(),
+                stream.to_owned(),
+                line.text.clone(),
+            )
+        }
         LogKind::Events => (String::new(), "event".to_owned(), line.text.clone()),
     };
     LogLine {
@@ -214,7 +225,7 @@ pub(crate) fn diagnostic_line(node: &str, text: String) -> LogLine {
 /// A placeholder for all logs or events of a node.
 pub(crate) fn unavailable(node: &str, kind: LogKind, cause: &str) -> LogLine {
     let effect = match kind {
-        LogKind::Output | LogKind::Access => "its logs are unavailable",
+        LogKind::Output | LogKind::Access | LogKind::Requests => "its logs are unavailable",
         LogKind::Events => "some of its events may be unavailable",
     };
     missing(node, format!("{cause}; {effect}"))
@@ -228,9 +239,9 @@ pub(crate) fn missing(node: &str, text: String) -> LogLine {
     }
 }
 
-/// Merges the lines of several nodes by time, and returns the last `tail` of them. The lines of
+/// Merges the lines of several nodes by time, and returns the tail that `selection` asks for. The lines of
 /// each node keep their order.
-pub(crate) fn merge(nodes: Vec<Vec<LogLine>>, tail: usize) -> Vec<LogLine> {
+pub(crate) fn merge(nodes: Vec<Vec<LogLine>>, selection: &LogFilter) -> Vec<LogLine> {
     let all = nodes.iter().map(Vec::len).sum::<usize>();
     let mut nodes: Vec<_> = nodes
         .into_iter()
@@ -250,7 +261,8 @@ pub(crate) fn merge(nodes: Vec<Vec<LogLine>>, tail: usize) -> Vec<LogLine> {
         merged.extend(nodes[earliest].next());
     }
 
-    merged.split_off(all.saturating_sub(tail))
+    let taken = selection.taken(merged.iter().rev().map(|line| &line.at));
+    merged.split_off(all - taken)
 }
 
 /// Serves a peer's log request until all lines are sent or the peer closes the stream.
@@ -413,7 +425,9 @@ impl PeerLogStream {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_base::id::InstanceId;
     use maelstrom_base::time::Wall;
+    use proptest::prelude::*;
 
     use super::*;
 
@@ -424,6 +438,13 @@ mod tests {
             ..missing(node, "".into())
         };
         times.iter().map(line).collect()
+    }
+
+    fn last(tail: usize) -> LogFilter {
+        LogFilter {
+            tail,
+            ..LogFilter::default()
+        }
     }
 
     fn texts(lines: &[LogLine]) -> Vec<&str> {
@@ -438,15 +459,63 @@ mod tests {
                 lines("b", &[]),
                 lines("c", &[2, 5, 9]),
             ],
-            4,
+            &last(4),
         );
         assert_eq!(texts(&merged), ["a 5", "a 5", "c 5", "c 9"]);
-        assert!(merge(vec![lines("a", &[1])], 0).is_empty());
+        assert!(merge(vec![lines("a", &[1])], &last(0)).is_empty());
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(24))]
+
+        /// A line has a node, a component, an instance and one of few times, in any order. Long ones fill
+        /// several segments.
+        #[test]
+        fn paging_gets_every_line_once(
+            written in prop::collection::vec((0..3_usize, 0..2_u8, 0..3_u64, 1..30_u64, prop::bool::weighted(0.2)), 1..150),
+            tail in 1..20_usize,
+            is_search: bool,
+        ) {
+            let nodes = [(); 3].map(|()| {
+                let dir = tempfile::tempdir().unwrap();
+                (LogStore::open(dir.path()).unwrap(), dir)
+            });
+            for (number, (node, component, instance, at, is_long)) in written.iter().enumerate() {
+                let instance = InstanceId::new(&format!("c{component}").parse().unwrap(), *instance);
+                let text = format!("{number} {}", "x".repeat(usize::from(*is_long) * 250_000));
+                nodes[*node].0.system(Wall(*at), &instance, text);
+                nodes[*node].0.flush();
+            }
+
+            let mut selection = LogFilter {
+                is_page: true,
+                grep: is_search.then(|| "[05] ".to_owned()),
+                ..last(tail)
+            };
+            let mut found = Vec::new();
+            loop {
+                let search = Search::new(selection.clone()).unwrap();
+                let tails = nodes.iter().map(|(logs, _)| {
+                    let lines = logs.search(&search, || true).lines.into_iter();
+                    lines.map(|line| LogLine { at: rfc3339(line.at), ..missing("n", line.text) }).collect()
+                });
+                let page = merge(tails.collect(), &selection);
+                found.extend(page.iter().map(|line| line.text.split(' ').next().unwrap().parse::<usize>().unwrap()));
+                if page.len() < tail {
+                    break;
+                }
+                selection.until = Wall::parse(&page[0].at).map(|oldest| Wall(oldest.0 - 1));
+            }
+
+            found.sort_unstable();
+            let expected: Vec<_> = (0..written.len()).filter(|number| !is_search || number % 5 == 0).collect();
+            prop_assert_eq!(found, expected);
+        }
     }
 
     #[test]
     fn backward_clock_jump_preserves_per_node_order() {
-        let merged = merge(vec![lines("a", &[7, 3, 8]), lines("b", &[5])], 9);
+        let merged = merge(vec![lines("a", &[7, 3, 8]), lines("b", &[5])], &last(9));
         assert_eq!(texts(&merged), ["b 5", "a 7", "a 3", "a 8"]);
     }
 }

@@ -163,11 +163,13 @@ impl CachedSchedule {
         };
 
         let ended = history.ended().iter().map(|run| RunSummary {
+            id: run.id().to_string(),
             planned: run.id().planned.0,
             took_ms: millis(took(run)),
             status: run.outcome.status().into(),
         });
         let open = history.open().iter().map(|run| RunSummary {
+            id: run.id().to_string(),
             planned: run.id().planned.0,
             took_ms: 0,
             status: run.state().into(),

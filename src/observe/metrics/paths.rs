@@ -62,6 +62,11 @@ impl PathSummary {
     }
 }
 
+/// A method and a path as they appear in the metrics, such as `GET /users/:id`. `path` excludes the query.
+pub fn masked(method: &str, path: &str) -> String {
+    String::from_utf8_lossy(PathTemplate::new(method, path).as_bytes()).into_owned()
+}
+
 /// The path metrics of one component on one node. An idle meter holds no heap memory.
 #[derive(Debug, Default)]
 pub struct PathMeter {

@@ -17,10 +17,8 @@ use serde_json::json;
 use super::Options;
 use crate::headers::REQUEST_ID;
 use crate::ingress::log_sink::LogSink;
+use crate::outcome::CLIENT_LEFT;
 use crate::{Body, ByteCounter, Payload};
-
-/// Status logged if the client disconnects before the response begins, as in nginx.
-const CLIENT_LEFT: u16 = 499;
 
 /// Maximum logged lengths of the request target and of a header, in bytes. They keep a line below
 /// the 16 KiB at which logs split it.

@@ -177,6 +177,12 @@ pub(crate) fn failed(
     response
 }
 
+/// The status and the error code that the client gets for a failure.
+pub(crate) fn status_of(failure: &Failure) -> (StatusCode, &'static str) {
+    let starting = (StatusCode::SERVICE_UNAVAILABLE, "starting");
+    classify(failure).map_or(starting, |(status, code, ..)| (status, code))
+}
+
 /// Returns the status, error code, phase and component of a failure. `None` if the client gets the
 /// [`starting`] page instead of an error.
 fn classify(

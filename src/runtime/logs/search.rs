@@ -1,5 +1,6 @@
 //! Searches local logs, newest first, and follows new lines.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use maelstrom_base::time::Wall;
 use maelstrom_io::clock::Clock;
 use memchr::memmem::Finder;
 use parking_lot::Mutex;
-use regex_lite::Regex;
+use regex::bytes::Regex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
@@ -47,6 +48,10 @@ pub struct LogFilter {
     pub spans: Vec<LogTimeRange>,
     /// The maximum number of lines; the newest ones are taken.
     pub tail: usize,
+    /// Whether `tail` goes by time, and not by the order of writing, and also takes all other lines of its
+    /// oldest millisecond. The next page then ends one millisecond before this one begins.
+    #[serde(default)]
+    pub is_page: bool,
     /// Maximum total size of the result in bytes.
     pub bytes: Option<u64>,
     /// Lines of context around each match of `grep`, from the same log. They count towards `tail`.
@@ -66,10 +71,11 @@ pub struct LogTimeRange {
 #[derive(Debug, Clone)]
 pub struct Search {
     selection: LogFilter,
-    /// Substring prefilter for quickly skipping segments with no match.
+    /// Finds the instance, so that segments without it are skipped.
     needle: Option<Finder<'static>>,
-    /// `None` if `grep` is a literal, in which case a substring search suffices.
     regex: Option<Regex>,
+    /// Whether only lines are selected that `regex` also matches as part of their segment.
+    can_prefilter: bool,
 }
 
 /// The result of a search.
@@ -138,6 +144,8 @@ impl Window {
 #[derive(Default)]
 struct Scan {
     lines: Vec<Line>,
+    /// No older line can be part of the result.
+    floor: Wall,
     window: Window,
     /// The end of the log, which determines the context of the lines that follow.
     newest: Vec<Arc<Line>>,
@@ -251,6 +259,14 @@ impl LogSubscription {
 }
 
 impl LogFilter {
+    /// How many lines with these times, newest first, make up the tail.
+    pub fn taken<T: PartialEq>(&self, mut times: impl ExactSizeIterator<Item = T>) -> usize {
+        let count = times.len().min(self.tail);
+        let last = count.checked_sub(1).filter(|_| self.is_page);
+        let oldest = last.and_then(|last| times.nth(last));
+        count + times.take_while(|at| Some(at) == oldest.as_ref()).count()
+    }
+
     fn context(&self) -> usize {
         self.before.saturating_add(self.after)
     }
@@ -289,28 +305,24 @@ impl Search {
     ///
     /// # Errors
     /// `grep` is not a valid regular expression.
-    pub fn new(selection: LogFilter) -> Result<Self, regex_lite::Error> {
-        let is_plain = |grep: &&str| !grep.contains(|sign| r"\.+*?()|[]{}^$".contains(sign));
+    pub fn new(selection: LogFilter) -> Result<Self, regex::Error> {
         let grep = selection.grep.as_deref();
-        let regex = grep
-            .filter(|grep| !is_plain(grep))
-            .map(Regex::new)
-            .transpose()?;
+        let regex = grep.map(Regex::new).transpose()?;
+        // In a segment, the text of a line has neither a start nor an end.
+        let is_anchored = |grep: &str| ["^", "$", r"\A", r"\z"].iter().any(|it| grep.contains(it));
+        let can_prefilter = !grep.is_some_and(is_anchored) && selection.context() == 0;
 
         let instance = match selection.spans.as_slice() {
             [span] => span.instance.as_ref(),
             _ => selection.instance.as_ref(),
         };
-        // A segment without a match may have the context of one.
-        let needle = grep
-            .filter(|grep| is_plain(grep) && selection.context() == 0)
-            .or_else(|| instance.map(InstanceId::as_str))
-            .map(|needle| Finder::new(needle).into_owned());
+        let needle = instance.map(|id| Finder::new(id.as_str()).into_owned());
 
         Ok(Self {
             selection,
             needle,
             regex,
+            can_prefilter,
         })
     }
 
@@ -330,15 +342,33 @@ impl Search {
             selection,
             needle: None,
             regex: None,
+            can_prefilter: false,
         }
     }
 
     fn matches(&self, text: &str) -> bool {
-        match (&self.selection.grep, &self.regex) {
-            (_, Some(regex)) => regex.is_match(text),
-            (Some(plain), None) => text.contains(plain.as_str()),
-            (None, None) => true,
-        }
+        let regex = self.regex.as_ref();
+        regex.is_none_or(|regex| regex.is_match(text.as_bytes()))
+    }
+
+    /// The runs of whole lines in a segment that may be selected. Searching all of it at once is several
+    /// times as fast as decoding each line.
+    fn candidates<'a>(&'a self, text: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+        let regex = self.regex.as_ref().filter(|_| self.can_prefilter);
+        let mut rest = Some(text);
+        std::iter::from_fn(move || {
+            let text = rest.take().filter(|text| !text.is_empty())?;
+            let Some(regex) = regex else {
+                return Some(text);
+            };
+
+            let found = regex.find(text)?;
+            let start = memchr::memrchr(b'\n', &text[..found.start()]).map_or(0, |at| at + 1);
+            let end = memchr::memchr(b'\n', &text[found.end()..])
+                .map_or(text.len(), |at| found.end() + at + 1);
+            rest = Some(&text[end..]);
+            Some(&text[start..end])
+        })
     }
 
     /// Moves a window forward in time by one line.
@@ -348,11 +378,14 @@ impl Search {
     }
 
     fn is_complete(&self, scan: &Scan) -> bool {
-        scan.lines.len() >= self.selection.tail && scan.newest.len() >= self.selection.context()
+        let selection = &self.selection;
+        !selection.is_page
+            && scan.lines.len() >= selection.tail
+            && scan.newest.len() >= selection.context()
     }
 
-    /// Continues a scan with the lines of the next older segment, from `floor` on.
-    fn scan(&self, text: &[u8], floor: Wall, scan: &mut Scan) {
+    /// Continues a scan with the lines of the next older segment.
+    fn scan(&self, text: &[u8], scan: &mut Scan) {
         if self
             .needle
             .as_ref()
@@ -362,8 +395,10 @@ impl Search {
         }
 
         let selection = &self.selection;
-        let lines: Vec<RawLine<'_>> = segments::decode(text)
-            .filter(|line| line.at >= floor && selection.matches_line(line))
+        let lines: Vec<RawLine<'_>> = self
+            .candidates(text)
+            .flat_map(segments::decode)
+            .filter(|line| line.at >= scan.floor && selection.matches_line(line))
             .collect();
         for line in lines.iter().rev() {
             if self.is_complete(scan) {
@@ -392,7 +427,13 @@ impl Search {
             }
         }
 
-        scan.lines.truncate(selection.tail);
+        if selection.is_page {
+            scan.lines.sort_by_key(|line| Reverse(line.at));
+            let last = scan.lines.get(selection.tail.saturating_sub(1));
+            scan.floor = last.map_or(scan.floor, |line| line.at.max(scan.floor));
+        }
+        let times = scan.lines.iter().map(|line| line.at);
+        scan.lines.truncate(selection.taken(times));
     }
 
     /// Counts how many of `lines` (newest first) fit within the filter's byte limit.
@@ -453,7 +494,7 @@ impl LogStore {
                 found.lines.sort_by_key(|line| line.at);
             }
 
-            let within_tail = found.lines.len().min(selection.tail);
+            let within_tail = selection.taken(found.lines.iter().rev().map(|line| line.at));
             let kept = search.fitting(found.lines.iter().rev().take(within_tail));
             found.is_too_large |= kept < within_tail;
             found.lines.drain(..found.lines.len() - kept);
@@ -480,10 +521,15 @@ impl LogStore {
         let seen = Some(self.shared.writes.load(Ordering::SeqCst));
         drop(stored);
 
-        let mut scan = Scan::default();
-        search.scan(&current, floor, &mut scan);
-        let files = sealed.iter().rev();
-        for file in files.filter(|file| file.times.1 >= floor && selection.overlaps(file.times)) {
+        let mut scan = Scan {
+            floor,
+            ..Scan::default()
+        };
+        search.scan(&current, &mut scan);
+        for file in sealed.iter().rev() {
+            if file.times.1 < scan.floor || !selection.overlaps(file.times) {
+                continue;
+            }
             if search.is_complete(&scan) || search.fitting(scan.lines.iter()) < scan.lines.len() {
                 break;
             }
@@ -492,7 +538,7 @@ impl LogStore {
                 break;
             }
             match file.read() {
-                Ok(text) => search.scan(&text, floor, &mut scan),
+                Ok(text) => search.scan(&text, &mut scan),
                 // Retention deleted the segment during the search.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 Err(error) => found.damaged = Some(format!("{}: {error}", file.path.display())),

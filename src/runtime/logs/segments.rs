@@ -263,7 +263,8 @@ fn encode(line: &Line, into: &mut Vec<u8>) {
         Stream::Stderr => 'e',
         Stream::System => 's',
     };
-    into.extend_from_slice(format!("{} {tag} {} ", line.at.0, line.instance).as_bytes());
+    // Writing to a vector cannot fail.
+    _ = write!(into, "{} {tag} {} ", line.at.0, line.instance.as_str());
     into.extend_from_slice(line.text.as_bytes());
     into.push(b'\n');
 }

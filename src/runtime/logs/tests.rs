@@ -217,6 +217,31 @@ fn context_is_that_of_grep_across_segments_and_logs_and_when_following() {
 }
 
 #[test]
+fn a_pattern_applies_to_the_text_of_each_line_alone() {
+    let (dir, component) = bench();
+    let logs = LogStore::open(dir.path()).expect("a log store");
+    let all = ["GET /", "timeout", "", "Ärger", "api refused", "a", "b"];
+    logs.append(&component, all.iter().map(|text| line(1, 7, text)));
+
+    for (pattern, expected) in [
+        ("timeout|refused", vec!["timeout 7", "api refused 7"]),
+        ("^a", vec!["api refused 7", "a 7"]),
+        ("/ 7$", vec!["GET / 7"]),
+        ("(?i)ärger", vec!["Ärger 7"]),
+        ("api", vec!["api refused 7"]),
+        ("(?s)GET.*b|^b", vec!["b 7"]),
+        ("(?s)GET.*b 7|refused", vec!["api refused 7"]),
+    ] {
+        let filter = LogFilter {
+            grep: Some(pattern.to_owned()),
+            tail: 9,
+            ..LogFilter::default()
+        };
+        assert_eq!(texts(&find(&logs, filter).lines), expected, "{pattern}");
+    }
+}
+
+#[test]
 fn disk_pressure_prunes_largest_log_first() {
     let (dir, loud) = bench();
     let quiet: ComponentName = "quiet".parse().expect("a name");
@@ -460,7 +485,7 @@ fn system_messages_do_not_block_on_disk_stall_and_drops_are_counted() {
     // Simulate a stalled write. A blocking `system` call would deadlock.
     let hanging = log.stored();
     for n in 0..BUFFERED_LINES_MAX + 3 {
-        logs.system(Wall(1), &instance(1), format!("message {n}"));
+        logs.system(Wall(n as u64), &instance(1), format!("message {n}"));
     }
     drop(hanging);
     logs.append(&component, [line(1, 0, "after")]);
@@ -471,7 +496,7 @@ fn system_messages_do_not_block_on_disk_stall_and_drops_are_counted() {
     assert_eq!(
         texts[1 + BUFFERED_LINES_MAX..],
         [
-            "3 preceding lines could not be written to the log",
+            "3 preceding lines could not be written to the log, from 1970-01-01T00:00:00.064Z to 1970-01-01T00:00:00.066Z",
             "after 0"
         ]
     );

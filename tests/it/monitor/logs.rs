@@ -146,6 +146,54 @@ fn any_node_searches_logs_access_logs_and_events_even_after_all_nodes_were_down(
 }
 
 #[test]
+fn slow_and_failed_requests_are_kept_without_their_secrets_and_at_a_bounded_rate() {
+    let cluster = Cluster::start("requests", 2);
+    let node = &cluster.nodes[0];
+    node.deploy(
+        "api",
+        &json!({"command": [testapp()], "min": 1, "constraints": ["node=n1"]}),
+    );
+    cluster.routed_everywhere("api");
+    let kept = || {
+        output(
+            &cluster.nodes[1],
+            &["logs", "api", "--requests", "-n", "all"],
+        )
+    };
+
+    assert_eq!(node.ask("api.localhost", "/status/404").0, 404);
+    assert_eq!(
+        node.ask("api.localhost", "/sleep?ms=1000&key=hunter2").0,
+        200
+    );
+    assert_eq!(node.ask("api.localhost", "/status/503?key=hunter2").0, 503);
+    let text = cluster.until_found("both are listed", || {
+        Some(kept()).filter(|text| text.contains("GET /sleep ") && text.contains(" 503 "))
+    });
+    let failed = text.lines().last().expect("a line");
+    assert!(
+        failed.contains("GET /status/:id route=api instance=api-") && failed.ends_with(" node=n1"),
+        "{text}"
+    );
+    assert!(!text.contains("hunter2"), "{text}");
+
+    // However slow the machine is, each request is listed or counted.
+    for _ in 0..50 {
+        node.ask("api.localhost", "/status/500");
+    }
+    cluster.until("the others are counted", || {
+        let (_, listed, notices) = maelctl(node, &["logs", "api", "--requests", "-n", "all"]);
+        let counts = notices
+            .lines()
+            .filter_map(|line| line.split_once(" more failed requests from "));
+        let omitted: usize = counts
+            .map(|(count, _)| count.parse::<usize>().expect("a number"))
+            .sum();
+        listed.matches(" api 500 ").count() + omitted == 50
+    });
+}
+
+#[test]
 fn logs_can_be_filtered_by_run() {
     let node = Daemon::start("process");
     let job = json!({"kind": "job", "command": ["sh", "-c", "echo I am $MAELSTROM_RUN_ID"]});
