@@ -96,6 +96,8 @@ pub(crate) struct Failure {
     api_error: Option<Box<ApiError>>,
     /// Exit code of a remote process, overriding `exit`.
     code_override: Option<u8>,
+    /// Whether the node stopped responding, so that the command may still take effect.
+    pub(crate) is_unanswered: bool,
 }
 
 impl Failure {
@@ -110,6 +112,7 @@ impl Failure {
             hint: None,
             api_error: None,
             code_override: None,
+            is_unanswered: false,
         }
     }
 
@@ -193,7 +196,8 @@ impl Failure {
 
 impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Self {
-        match error {
+        let is_unanswered = !matches!(error, ClientError::Api(_));
+        let failure = match error {
             ClientError::Unreachable { target: target @ Target::Ssh { .. }, source } => {
                 if source.kind() == std::io::ErrorKind::PermissionDenied {
                     Self::new(Exit::Auth, format!("node {target}: the remote user is not in the maelstrom group"))
@@ -221,9 +225,14 @@ impl From<ClientError> for Failure {
                     .hint("the change may have been applied; check the current state before you retry")
             }
             error @ ClientError::Protocol { .. } => Self::other(error.to_string())
-                .hint("check that --node is the address of the admin API (port 8374 by default), not of the \
-                    HTTP ingress"),
+                .hint("a change may have been applied, so check the current state before you retry. If every \
+                    command fails, check that --node is the address of the admin API (port 8374 by default), not \
+                    of the HTTP ingress"),
             ClientError::Api(api_error) => api_error.into(),
+        };
+        Self {
+            is_unanswered,
+            ..failure
         }
     }
 }
@@ -250,6 +259,7 @@ impl From<ApiError> for Failure {
             hint: api_error.hint.clone(),
             api_error: Some(Box::new(api_error)),
             code_override: None,
+            is_unanswered: false,
         }
     }
 }

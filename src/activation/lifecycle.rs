@@ -121,7 +121,8 @@ impl Activation {
             timings.started.since(timings.pulled),
             timings.ready.since(timings.started),
         ];
-        if !self.queue.is_empty() && !instance.is_adopted {
+        let is_awaited = !self.queue.is_empty() || !self.held.is_empty();
+        if is_awaited && !instance.is_adopted {
             meter.count_cold_start(phases);
         }
 

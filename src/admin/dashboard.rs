@@ -37,7 +37,8 @@ const FILES: &[(&str, &str)] = files![
     "actions.js",
     "timeline.js",
     "lists.js",
-    "journal.js",
+    "events.js",
+    "logs.js",
 ];
 
 /// Builds a router that serves each embedded dashboard asset.

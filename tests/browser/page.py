@@ -22,6 +22,7 @@ from playwright.async_api import Error as BrowserError
 
 from browser import Browser
 from cluster import Cluster
+from evidence import Evidence
 from processes import Failure, Processes, free_ports, run, until
 from projects import Projects
 
@@ -220,7 +221,7 @@ class Play:
                            lambda overview: error_share(overview, 'shop-checkout') >= 0.01)
         await asyncio.gather(failing, no_tick, going_back, self.deploy('shop', check=False))
         await self.shows_at_a_glance('[data-project=shop] .bad:has-text("Release 3")',
-                                     f'[data-project=shop] {command("logs shop-checkout")}')
+                                     f'[data-project=shop] {command("logs shop-checkout --release shop/3")}')
         await self.shows('.side .entry:has-text("shop-checkout failed") code')
         await self.picture('problem', 'dark')
         await self.page.click('[data-component=shop-checkout] .name')
@@ -251,7 +252,7 @@ class Play:
         await self.picture('project', height=1200)
         await self.picture('phone-project', width=390, height=1600)
         await self.page.click('.slider')
-        await self.shows('.title:has-text("Logs for shop"):has-text("up to")')
+        await self.shows('.title:has-text("Slow and failed requests for shop"):has-text("up to")')
 
     async def phone(self):
         for width in 320, 390, 768:
@@ -295,12 +296,6 @@ class Play:
             await self.shows(selector)
             if await self.page.locator('main img').count():
                 raise Failure(f'{path}: a text became markup')
-
-    async def own_node_dies(self):
-        await self.open('/')
-        await self.shows('.map')
-        self.processes.cut('node0')
-        await self.shows('h1:has-text("Health unknown: no response from node0")')
 
     async def incidents(self):
         await self.good_release()
@@ -354,8 +349,10 @@ async def play(options, processes):
         scenes = Play(options, processes, http, page)
         try:
             await scenes.play()
+            evidence = Evidence(scenes, PATIENCE)
+            await evidence.run()
             await Projects(scenes, APP, PATIENCE).run()
-            await scenes.own_node_dies()
+            await evidence.own_node_dies()
         except BrowserError as error:
             faults.append(f'{error.message}\nThe page says:\n{await page.inner_text("body")}')
     late = [what for what, delay in scenes.delays.items() if delay > options.within]

@@ -283,8 +283,11 @@ impl DashboardProxy {
             (_, "") => Ok(redirect(key)),
             (&Method::GET, "/session") => Ok(json_response(&self.session)),
             (&Method::GET, _) if is_dashboard_path(target) => {
-                let response = self.client.page(target).await.map_err(api_error)?;
-                Ok(response.map(Either::Left))
+                match self.client.page(target).await {
+                    Ok(response) => Ok(response.map(Either::Left)),
+                    Err(_) if target == "/" => Ok(waiting_page()),
+                    Err(error) => Err(api_error(error)),
+                }
             }
             (method, _) if self.session.may_act => {
                 actions::handle(method, target, &self.client).await
@@ -306,6 +309,17 @@ fn redirect(key: &str) -> ProxyResponse {
     response
 }
 
+/// Stands in for the dashboard, which only a node has, and reloads until one responds.
+fn waiting_page() -> ProxyResponse {
+    let page = r#"<!doctype html><html lang="en"><meta name="color-scheme" content="light dark">
+<meta name="viewport" content="width=device-width"><meta http-equiv="refresh" content="3"><title>Maelstrom</title>
+<h1>Health unknown: no node has served the dashboard</h1>
+<p>This page keeps trying. To see the cause, run <code>maelctl status</code>.</p>"#;
+    let mut response = own_response("text/html; charset=utf-8", Either::Left(Full::from(page)));
+    *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+    response
+}
+
 /// Compares digests to avoid leaking the key through timing.
 fn timing_safe_eq(given: &str, key: &str) -> bool {
     digest(&SHA256, given.as_bytes()).as_ref() == digest(&SHA256, key.as_bytes()).as_ref()
@@ -320,7 +334,8 @@ fn is_dashboard_path(target: &str) -> bool {
         | [
             "",
             "v1",
-            "overview" | "live" | "history" | "logs" | "events" | "volumes" | "snapshots",
+            "overview" | "live" | "history" | "logs" | "events" | "queues" | "volumes"
+            | "snapshots",
         ] => true,
         ["", "page", file] => file.split('.').all(is_name),
         ["", "v1", "components", name, "paths"]

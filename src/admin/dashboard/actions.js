@@ -2,9 +2,9 @@
 //
 // `maelctl ui` runs the commands. Only a click in the dialog sends one: no address or text can.
 
-import { cluster, redraw } from './cluster.js';
+import { cluster, named, redraw } from './cluster.js';
 import { h } from './dom.js';
-import { icon } from './parts.js';
+import { icon, shortName } from './parts.js';
 
 const LABELS = { start: 'Start', stop: 'Stop', restart: 'Restart', rollback: 'Roll back' };
 
@@ -21,7 +21,7 @@ const EFFECTS = {
   },
 };
 
-/** The last line of a command's output. */
+/** The last line of a command's output, unless its result is unknown. */
 const EXIT = /exit code (\d+)\n$/;
 
 /** @type {HTMLDialogElement} */
@@ -33,7 +33,7 @@ dialog.addEventListener('close', () => {
   if (!main.contains(document.activeElement)) main.focus({ preventScroll: true });
 });
 
-/** The action in the dialog. Its `stage` is `planning`, `asking`, `running`, `done` or `failed`. */
+/** The action in the dialog. Its `stage` is `planning`, `asking`, `running`, `done`, `failed` or `unknown`. */
 let shown = null;
 
 /** `kind` is `project` or `component`. `to` is the release that a rollback restores. */
@@ -55,13 +55,13 @@ async function request(url, method) {
   const response = await fetch(url, { method });
   if (response.ok) return response;
   const { message, hint } = await response.json();
-  throw new Error([message, hint].filter(Boolean).join('\n'));
+  throw new Error([message, hint].filter(Boolean).join('\n'), { cause: response.status });
 }
 
 function update(action, changes) {
   Object.assign(action, changes);
   // A failure is shown even if the dialog was closed meanwhile, but does not displace another action.
-  if (action.stage === 'failed' && action.output !== undefined && !dialog.open) show(action);
+  if (['failed', 'unknown'].includes(action.stage) && action.output !== undefined && !dialog.open) show(action);
   redraw();
 }
 
@@ -84,7 +84,9 @@ async function ask(action) {
 }
 
 async function run(action) {
-  const { plan } = action;
+  const { plan, stage } = action;
+  // A second click can come before the button is disabled.
+  if (stage !== 'asking') return;
   /** @type {HTMLElement} */ (dialog.querySelector('form button')).focus();
   update(action, { stage: 'running', output: '' });
   try {
@@ -93,9 +95,10 @@ async function run(action) {
     for (let part = await reader.read(); !part.done; part = await reader.read()) {
       update(action, { output: action.output + part.value });
     }
-    update(action, { stage: action.output.match(EXIT)?.[1] === '0' ? 'done' : 'failed' });
+    const code = action.output.match(EXIT)?.[1];
+    update(action, { stage: code ? (code === '0' ? 'done' : 'failed') : 'unknown' });
   } catch (error) {
-    update(action, { stage: 'failed', error: error.message });
+    update(action, { stage: error.cause ? 'failed' : 'unknown', error: error.message });
   }
 }
 
@@ -117,11 +120,18 @@ function rollbackEffects({ name, plan }) {
   ];
 }
 
+function resumed({ kind, name, verb }) {
+  const stopped = named(cluster.overview.components).filter((it) => it.project === name && it.stopped && !it.completed);
+  const names = stopped.map((it) => shortName(it.name, name)).join(', ');
+  return kind === 'project' && verb === 'restart' && names && h('p', h('b', `This also starts what is stopped: ${names}.`));
+}
+
 /** The content of the dialog. */
 export function actionDialog() {
   if (!shown) return null;
   const action = shown;
-  const { kind, name, verb, stage, plan, output, error } = action;
+  const { kind, name, verb, plan, output, error } = action;
+  const stage = action.stage === 'running' && cluster.isSilent ? 'unknown' : action.stage;
   const isAsking = stage === 'asking';
   const { flag, target } = cluster.session;
   const title = `${LABELS[verb]} ${kind} ${name}${plan?.undo_to ? ` to release ${plan.undo_to}` : ''}`;
@@ -131,18 +141,22 @@ export function actionDialog() {
     running: 'In progress. It continues if you close this dialog.',
     done: [icon('good'), ' Done.'],
     failed: [icon('bad'), output === undefined ? ' Not possible.' : ' Failed.'],
+    unknown: [icon('unknown'), ' Result unknown. Check the state before you try again.'],
   };
-  const hasEffect = !plan || plan.release || plan.changes.length > 0;
+  const hasButton = output !== undefined || (isAsking && (!plan || plan.release || plan.changes.length > 0));
+  // The dialog changes its size, which can move this button under the second half of a double click. `false` ignores it.
+  const close = { autofocus: '', onclick: (event) => event.detail < 2 };
+  const confirm = { type: 'button', disabled: isAsking ? null : '', onclick: () => run(action) };
   return [
     h('h2', { id: 'action-title' }, title, where, isAsking && '?'),
-    isAsking && h('div.effects', plan ? rollbackEffects(action) : h('p', EFFECTS[kind][verb])),
+    isAsking && h('div.effects', plan ? rollbackEffects(action) : [h('p', EFFECTS[kind][verb]), resumed(action)]),
     (output || error) && h('pre', { tabindex: 0 }, output?.replace(EXIT, ''), error),
     h('p', { role: 'status', class: stage === 'failed' && 'bad', 'data-stage': stage }, status[stage]),
     h(
       'form',
       { method: 'dialog' },
-      h('button', { autofocus: '' }, isAsking || stage === 'planning' ? 'Cancel' : 'Close'),
-      isAsking && hasEffect && h('button.primary', { type: 'button', onclick: () => run(action) }, LABELS[verb]),
+      h('button', close, isAsking || stage === 'planning' ? 'Cancel' : 'Close'),
+      hasButton && h('button.primary', confirm, LABELS[verb]),
     ),
   ];
 }

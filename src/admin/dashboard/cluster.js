@@ -2,6 +2,8 @@
 //
 // The memory is bounded: the node removes from the overview what is old, and what no view uses is dropped.
 
+import { queryString } from './words.js';
+
 /** The node sends something every second. */
 const SILENCE_MS = 4000;
 /** Longer than `maelctl ui` needs to give up a node that hangs, and to ask the next one. */
@@ -15,6 +17,8 @@ export const cluster = {
   overview: null,
   /** Whether the overview is old, because the node has stopped sending. */
   isSilent: false,
+  /** Why the node does not accept the caller, as when its token was removed. */
+  refusal: null,
   /** The problems that are not over, newest first. */
   problems: [],
   /** How `maelctl` selects this cluster, and whether it runs actions. These hold if a node serves the page itself. */
@@ -65,6 +69,11 @@ function connect() {
   };
   stream.onerror = () => {
     stream.close();
+    // A stream does not tell why it has failed.
+    fetchJson('overview').catch(({ cause, message }) => {
+      cluster.refusal = cause === 401 || cause === 403 ? message : null;
+      if (cluster.refusal) fallSilent();
+    });
     connectIn(Math.min(250 * 2 ** failures++, 5000) * (0.5 + Math.random() / 2));
   };
   connectIn(RECONNECT_MS);
@@ -90,7 +99,7 @@ function receive(overview, patch) {
   // A log that was followed may still wait for the node that fell silent.
   if (cluster.isSilent) dropResources();
   cluster.overview = merge(overview, patch);
-  cluster.isSilent = false;
+  Object.assign(cluster, { isSilent: false, refusal: null });
   cluster.problems = allProblems().filter((problem) => !problem.until);
   // Causes come first: dead nodes, then the oldest.
   cluster.problems.sort((a, b) => Number(b.kind === 'node') - Number(a.kind === 'node') || a.since - b.since);
@@ -139,6 +148,9 @@ export function resource(key, refreshMs, load) {
   return entry;
 }
 
+/** The resource that a path of the API returns. */
+export const json = (key, refreshMs, path, query = {}) => resource(key, refreshMs, (signal) => fetchJson(path, query, signal));
+
 async function refresh(entry, refreshMs, load) {
   const show = (value) => {
     Object.assign(entry, { value, error: null });
@@ -171,14 +183,10 @@ export function dropUnusedResources() {
   }
 }
 
-/** `since` and `until` of the query are milliseconds. Values that are missing or empty are left out. */
 async function request(path, query, signal) {
-  const parameters = Object.entries(query)
-    .filter(([, value]) => value)
-    .map(([name, value]) => [name, name === 'since' || name === 'until' ? new Date(value).toISOString() : value]);
   const signals = [signal, !query.follow && AbortSignal.timeout(FETCH_TIMEOUT_MS)].filter(Boolean);
-  const response = await fetch(`v1/${path}?${new URLSearchParams(parameters)}`, { signal: AbortSignal.any(signals) });
-  if (!response.ok) throw new Error((await response.json()).message);
+  const response = await fetch(`v1/${path}?${queryString(query)}`, { signal: AbortSignal.any(signals) });
+  if (!response.ok) throw new Error((await response.json()).message, { cause: response.status });
   return response;
 }
 
@@ -194,9 +202,13 @@ function truncated(line) {
   return { ...line, text: `${line.text.slice(0, TEXT_MAX)}… (truncated; maelctl logs prints the whole line)` };
 }
 
-/** Reads log lines or events, and returns the last `query.tail` of them, each with `at` in milliseconds. */
+/** The notices with which a response begins are among this many lines. */
+const NOTICES_MAX = 10;
+
+/** Reads log lines or events, each with `at` in milliseconds. Of a log that is followed, the last `query.tail` stay. */
 export async function fetchLines(path, query, signal, show = (_lines) => {}) {
   const reader = (await request(path, query, signal)).body.pipeThrough(new TextDecoderStream()).getReader();
+  const stays = (line, index, all) => index >= all.length - query.tail || (line.number < NOTICES_MAX && !line.component);
   let lines = [];
   let count = 0;
   let rest = '';
@@ -204,11 +216,10 @@ export async function fetchLines(path, query, signal, show = (_lines) => {}) {
   for (let part = await reader.read(); !part.done; part = await reader.read()) {
     const texts = (rest + part.value).split('\n');
     rest = texts.pop();
-    count += texts.length;
-    const fresh = texts.slice(-query.tail).map((text) => truncated(JSON.parse(text)));
-    const numbered = (line, index) => ({ ...line, at: Date.parse(line.at), number: count - fresh.length + index });
-    lines = lines.concat(fresh.map(numbered)).slice(-query.tail);
-    show(lines);
+    for (const line of texts.map((text) => truncated(JSON.parse(text)))) {
+      lines.push({ ...line, at: Date.parse(line.at), number: count++ });
+    }
+    if (query.follow) show((lines = lines.filter(stays)));
   }
   return lines;
 }

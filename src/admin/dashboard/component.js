@@ -1,31 +1,32 @@
 // One component: its numbers and releases on one time line, and what happened at the time that one looks at.
 
 import { actionButtons } from './actions.js';
-import { allProblems, cluster, fetchJson, fetchLines, named, now, resource } from './cluster.js';
+import { allProblems, cluster, json, named, now } from './cluster.js';
 import { h } from './dom.js';
-import { eventsUpTo } from './journal.js';
+import { eventsUpTo } from './events.js';
 import { runStatus } from './lists.js';
+import { briefLog } from './logs.js';
 import { whyNoInstance } from './map.js';
 import {
   emptyView,
   eventItem,
   link,
   loaded,
-  logItem,
   pastProblem,
   problemCard,
   projectLink,
+  runLink,
   section,
   siteLink,
   table,
   timeField,
   titleBar,
 } from './parts.js';
-import { loadReleases, releaseList, releaseMarks } from './project.js';
+import { isRestorable, loadReleases, releaseList, releaseMarks } from './project.js';
 import { filledSteps, fittingRange, historyAge, metricsNotes, place, rangeLinks, RANGES, spanOf, timeline } from './timeline.js';
 import { bytes, DAY, duration, exactClock, HOUR, MINUTE, percent, shell, utcMinute, when, whole } from './words.js';
 
-/** How many events, log lines, releases and runs are shown. */
+/** How many events, releases and runs are shown. */
 const LIST_LENGTH = 8;
 const PATHS_LENGTH = 5;
 
@@ -51,11 +52,11 @@ export const componentView = {
     const problems = allProblems().filter((problem) => problem.component === name);
     const schedules = named(cluster.overview.schedules).filter((schedule) => schedule.component === name);
     const past = problems.filter((problem) => problem.until > span.from && problem.since < span.to);
-    const { kind, urls, source, stopped, project, revision } = component;
+    const { kind, urls, source, stopped, project } = component;
     const sources = urls?.map(siteLink) ?? source?.slice(1) ?? [];
-    const subtitle = [stopped && 'stopped ', kind, [currentRelease(component), ...sources].map((part) => [' · ', part])];
+    const subtitle = [stopped && 'stopped ', kind, [currentRelease(project, history), ...sources].filter(Boolean).map((part) => [' · ', part])];
     // To `maelctl rollback`, a name means the project if there is one.
-    const canRollBack = !project && revision > 1 && !(name in cluster.overview.projects);
+    const canRollBack = !project && history.value?.some(isRestorable) && !(name in cluster.overview.projects);
     const verbs = [...(stopped ? ['start'] : ['stop', kind !== 'job' && 'restart']), canRollBack && 'rollback'];
     return [
       titleBar(name, subtitle, rangeLinks(['c', name], range), timeField(route), actionButtons('component', name, verbs)),
@@ -63,6 +64,7 @@ export const componentView = {
       past.length > 0 && h('div.past', h('h2.soft', 'Earlier problems'), h('ul.entries', past.slice(0, 3).map(pastProblem))),
       numbers(route, span, history.value ?? [], problems),
       !at && paths(name),
+      requests(route),
       h(
         'div.halves',
         h(
@@ -89,10 +91,9 @@ function spanAround(at) {
   return { from: to - length, to, step };
 }
 
-/** A component outside a project has releases of its own, which the overview counts in `revision`. */
-function currentRelease({ project, revision }) {
-  if (!project) return `release ${revision}`;
-  const { current } = cluster.overview.projects[project];
+function currentRelease(project, history) {
+  const current = history.value?.find((release) => release.current);
+  if (!project) return current && `release ${current.number}`;
   return [current && `release ${current.number} of `, 'project ', projectLink(project)];
 }
 
@@ -100,7 +101,7 @@ function numbers({ name, at }, span, releases, problems) {
   const query = { component: name, since: span.from, until: span.to, step: span.step };
   const refreshMs = Math.min(span.step / 6, MINUTE);
   const key = `history ${name} ${at} ${span.to - span.from}`;
-  const { value: history, error } = resource(key, refreshMs, (signal) => fetchJson('history', query, signal));
+  const { value: history, error } = json(key, refreshMs, 'history', query);
   const rates = cluster.overview.rates[name] ?? { requests: 0, errors: 0 };
   const count = Object.values(cluster.overview.instances).filter((instance) => instance.component === name).length;
   const { marks, lines } = releaseMarks(releases, span, ['c', name]);
@@ -117,7 +118,7 @@ function numbers({ name, at }, span, releases, problems) {
       present: { requests, errors, p50_ms, p95_ms, instances: count },
       marks,
       overlays: [problems.map(shade), lines],
-      open: (time) => (location.hash = link(['c', name], { at: time })),
+      open: (step) => (location.hash = link(['c', name], { at: step.at, until: step.end })),
     }),
     metricsNotes(history, error),
   ];
@@ -126,7 +127,7 @@ function numbers({ name, at }, span, releases, problems) {
 /** The slowest and the most failing paths. Hidden for a component without recent HTTP requests. */
 function paths(name) {
   const url = `components/${encodeURIComponent(name)}/paths`;
-  const { value, error } = resource(url, 5000, (signal) => fetchJson(url, {}, signal));
+  const { value, error } = json(url, 5000, url);
   if (error) return h('p.note.bad', `Failed to load path metrics: ${error}`);
   if (!value?.slowest.length) return null;
   const columns = ['Path', '>Requests', '>Errors', '>p50', '>p95'];
@@ -157,10 +158,10 @@ function releasesUpTo(history, project, at, owner) {
 function runs(schedule, at) {
   const path = `sources/${encodeURIComponent(schedule.name)}/runs`;
   const key = `${path} ${JSON.stringify(schedule.runs.at(-1))}`;
-  const all = resource(key, MINUTE, (signal) => fetchJson(path, {}, signal));
+  const all = json(key, MINUTE, path);
   const value = all.value?.items.filter((run) => !at || Date.parse(run.planned_at) < at + MINUTE).slice(0, LIST_LENGTH);
   const cells = (run) => [
-    when(Date.parse(run.planned_at), exactClock),
+    h('a.more', { href: runLink(schedule.component, run.run) }, when(Date.parse(run.planned_at), exactClock)),
     [runStatus(run.status), run.problem && h('span.soft', ` ${run.problem}`)],
     run.node,
     run.started_at && run.ended_at && duration(Date.parse(run.ended_at) - Date.parse(run.started_at)),
@@ -188,23 +189,17 @@ function instances(name, component, schedules) {
 }
 
 function events({ name, at }) {
-  const show = (value) =>
-    h(
-      'ul.entries',
-      value.slice(0, LIST_LENGTH).map((event) => eventItem(event)),
-    );
+  const show = (value) => h('ul.entries', value.slice(0, LIST_LENGTH).map((event) => eventItem(event)));
   const list = loaded(eventsUpTo({ name, at }, LIST_LENGTH), 'No events found.', show);
   return section(at ? `Events up to ${when(at)}` : 'Recent events', link(['events', name], { at }), list);
 }
 
-function log({ name, at }) {
-  const query = { components: name, until: at && at + MINUTE, tail: LIST_LENGTH };
-  const lines = resource(`log ${name} ${at}`, at ? MINUTE : 5000, (signal) => fetchLines('logs', query, signal));
-  const list = loaded(lines, 'No logs found.', (value) =>
-    h(
-      'ol.log.brief',
-      value.map((line) => logItem(line)),
-    ),
-  );
-  return section(at ? `Logs up to ${when(at)}` : 'Logs', link(['logs', name], { at }), list);
+const log = ({ name, at }) => briefLog(at ? `Logs up to ${when(at)}` : 'Logs', name, { until: at && at + MINUTE });
+
+/** Those of the step that was picked in the chart, or the latest. */
+function requests({ name, at, query }) {
+  if (!['service', 'function'].includes(cluster.overview.components[name].kind)) return null;
+  const until = at && (Date.parse(query.until) || at + MINUTE);
+  const title = `Slow and failed requests${at ? ` from ${when(at)} to ${when(until)}` : ''}`;
+  return h('div.requests', briefLog(title, name, { stream: 'requests', since: at, until }));
 }

@@ -2,7 +2,7 @@
 
 import { cluster, fetchJson, named, now, resource } from './cluster.js';
 import { h } from './dom.js';
-import { command, componentLink, emptyView, icon, link, loaded, meter, table, titleBar } from './parts.js';
+import { command, componentLink, emptyView, icon, link, loaded, meter, runLink, table, titleBar } from './parts.js';
 import { ago, bytes, counted, duration, percent, shell, when, whole } from './words.js';
 
 /** The open problems of these kinds that concern one of the subjects. */
@@ -11,6 +11,8 @@ function problemsOf(kinds, ...subjects) {
 }
 
 const problemLines = (problems) => problems.map((problem) => h('p.bad', icon('bad', 'Problem:'), ` ${problem.title}`));
+
+const links = (components) => components.map((name, index) => [index > 0 && ', ', h('a', { href: link(['c', name]) }, name)]);
 
 const isFailure = (status) => status === 'failed' || status === 'lost';
 
@@ -33,7 +35,7 @@ export const schedulesView = {
     const columns = ['Schedule', 'Last run', 'Last success', 'Next run', 'Recent run durations'];
     const example = "maelctl es put nightly --component backup --cron '0 2 * * *'";
     return [
-      titleBar('Schedules'),
+      titleBar('Schedules', `runs are shown in your time zone, ${Intl.DateTimeFormat().resolvedOptions().timeZone}`),
       schedules.length > 0
         ? table('Schedules', columns, schedules.map(scheduleCells))
         : emptyView('No schedules yet', 'Add a cron schedule to run a component periodically.', example),
@@ -51,7 +53,9 @@ function scheduleCells(schedule) {
       h('p.soft', h('code', schedule.schedule), ` ${schedule.zone}`),
     ],
     [
-      last ? [runStatus(last.status), ` ${when(last.planned)}`] : h('span.soft', 'none yet'),
+      last
+        ? [runStatus(last.status), ' ', h('a.more', { href: runLink(component, `${name}/${last.id}`) }, when(last.planned))]
+        : h('span.soft', 'none yet'),
       problem && h('p.soft.reason', problem),
       problemLines(problemsOf(['missing-run'], name)),
     ],
@@ -62,12 +66,12 @@ function scheduleCells(schedule) {
 }
 
 /** The page of the component has the same runs as text, so screen readers and the tab key skip the bars. */
-function runBars({ component, runs }) {
+function runBars({ name, component, runs }) {
   const longest = Math.max(1, ...runs.map((run) => run.took_ms));
-  const bar = ({ planned, status, took_ms }) =>
+  const bar = ({ id, planned, status, took_ms }) =>
     h('a', {
       class: isFailure(status) ? 'failed' : status,
-      href: link(['c', component], { at: planned }),
+      href: runLink(component, `${name}/${id}`),
       title: `${when(planned)}: ${status}, ${duration(took_ms)}`,
       tabindex: -1,
       style: { height: `${isFailure(status) ? 100 : 25 + Math.round((60 * took_ms) / longest)}%` },
@@ -79,19 +83,19 @@ export const queuesView = {
   title: () => 'Queues',
   command: () => 'maelctl es ls',
   draw() {
-    const queues = named(cluster.overview.queues);
+    const embedded = resource('queues', 2000, async (signal) => (await fetchJson('queues', {}, signal)).items);
+    const summary = (queue) => ({ ...queue, waiting: queue.messages + queue.delayed, dead: queue.dlq_messages, oldest_ms: 0 });
+    const queues = [...named(cluster.overview.queues), ...(embedded.value ?? []).map(summary)];
     const longest = Math.max(100, ...queues.map((queue) => queue.waiting));
     const columns = ['Queue', 'Component', 'Backlog', '>In flight', '>Oldest in flight', '>Processed', '>Dead letters'];
     const example = 'maelctl es put jobs --component worker --sqs jobs';
     return [
       titleBar('Queues'),
-      queues.length > 0
-        ? table(
-            'Queues',
-            columns,
-            queues.map((queue) => queueCells(queue, longest)),
-          )
-        : emptyView('No queues yet', 'Add a queue to deliver its messages to a component as requests.', example),
+      queues.length > 0 && table('Queues', columns, queues.map((queue) => queueCells(queue, longest))),
+      embedded.error && h('p.note.bad', `Failed to load the embedded queues: ${embedded.error}`),
+      queues.length === 0 &&
+        embedded.value &&
+        emptyView('No queues yet', 'Add a queue to deliver its messages to a component as requests.', example),
     ];
   },
 };
@@ -104,8 +108,8 @@ function queueCells(queue, longest) {
     componentLink(queue.component),
     [meter(waiting / longest, problems.length > 0), h('span', { 'data-waiting': name }, whole(waiting))],
     whole(queue.in_flight),
-    queue.in_flight ? duration(queue.oldest_ms) : '',
-    whole(queue.done),
+    queue.in_flight && queue.oldest_ms ? duration(queue.oldest_ms) : '',
+    queue.done !== undefined && whole(queue.done),
     whole(dead),
   ];
 }
@@ -148,13 +152,7 @@ function nodeCells(node, instances) {
       ? h('span', { class: has('clock') && 'bad' }, `${clock_ms > 0 ? '+' : '−'}${duration(Math.abs(clock_ms))}`)
       : '',
     node.version,
-    h(
-      'p.reason',
-      components
-        .slice(0, 6)
-        .map((component, index) => [index > 0 && ', ', h('a', { href: link(['c', component]) }, component)]),
-      components.length > 6 && h('span.soft', ` and ${components.length - 6} more`),
-    ),
+    h('p.reason', links(components.slice(0, 6)), components.length > 6 && h('span.soft', ` and ${components.length - 6} more`)),
   ];
 }
 
@@ -174,10 +172,9 @@ export const volumesView = {
 function volumeCells(volume) {
   const { name, node, node_outage, components, missing, moving, stale, diverged } = volume;
   const { backed_up_at, error, snapshot, policy } = volume.protection ?? {};
-  const users = components.map((user, index) => [index > 0 && ', ', h('a', { href: link(['c', user]) }, user)]);
   const fault = node_outage ?? (missing && 'volume is missing');
   return [
-    [h('b', name), h('p.soft.reason', users)],
+    [h('b', name), h('p.soft.reason', links(components))],
     [
       node,
       fault && h('p.bad', icon('bad'), ` ${fault}`),

@@ -7,8 +7,9 @@ import { actionDialog } from './actions.js';
 import { cluster, dropUnusedResources, now, redraw, start } from './cluster.js';
 import { componentView } from './component.js';
 import { h, render } from './dom.js';
-import { eventsView, logsView } from './journal.js';
+import { eventsView } from './events.js';
 import { nodesView, queuesView, schedulesView, volumesView } from './lists.js';
+import { logsView } from './logs.js';
 import { nowView } from './now.js';
 import { advice, command, icon, link } from './parts.js';
 import { projectView } from './project.js';
@@ -97,11 +98,8 @@ function header(route) {
     h('a', { href: `#/${tab[0]}`, 'aria-current': tab === route?.tab ? 'page' : null }, tab[1]),
   );
   const state = isSilent
-    ? 'The node is not responding'
-    : problems
-        .map((problem) => problem.title)
-        .slice(0, 3)
-        .join('. ') || overview?.health.summary;
+    ? (cluster.refusal ?? 'The node is not responding')
+    : problems.slice(0, 3).map((problem) => problem.title).join('. ') || overview?.health.summary;
   return [
     h('button.skip', { onclick: () => element('main').focus() }, 'Skip to content'),
     h('a.brand', { href: '#/', 'aria-label': 'Maelstrom' }, icon('logo'), h('span', 'Maelstrom')),
@@ -128,24 +126,26 @@ function footer(route) {
 }
 
 function silenceNotice() {
-  const title = cluster.overview
-    ? `Health unknown: no response from ${cluster.overview.node} since ${when(now(), exactClock)}`
-    : 'Health unknown: the node is not responding';
-  const text = 'Showing the last known state while reconnecting. Other nodes may still be healthy.';
-  return h(
-    'div.problem.unknown',
-    h('div', h('h1', icon('unknown'), title), h('p', text)),
-    advice([
+  const { overview, refusal } = cluster;
+  const notice = (cause, text, commands) =>
+    h('div.problem.unknown', h('div', h('h1', icon('unknown'), `Health unknown: ${cause}`), h('p', text)), advice(commands));
+  if (refusal) return notice('access denied', refusal, [['maelctl ui', 'restart the dashboard with a valid token']]);
+  return notice(
+    overview ? `no response from ${overview.node} since ${when(now(), exactClock)}` : 'the node is not responding',
+    'Showing the last known state while reconnecting. Other nodes may still be healthy.',
+    [
       ['maelctl ui', 'restart the dashboard if it has exited'],
       ['maelctl --node URL ui', 'connect to another node'],
-    ]),
+    ],
   );
 }
 
+const { dataset } = document.documentElement;
+if (localStorage.theme) dataset.theme = localStorage.theme;
+
 function switchTheme() {
-  const { dataset } = document.documentElement;
   const isDark = dataset.theme ? dataset.theme === 'dark' : matchMedia('(prefers-color-scheme: dark)').matches;
-  dataset.theme = isDark ? 'light' : 'dark';
+  localStorage.theme = dataset.theme = isDark ? 'light' : 'dark';
 }
 
 function focusRow(step) {

@@ -5,9 +5,9 @@
 
 import { cluster, named, redraw } from './cluster.js';
 import { h, lazy } from './dom.js';
-import { command, componentLink, icon, meter, projectLink, siteLink } from './parts.js';
+import { command, componentLink, icon, meter, projectLink, releaseLink, siteLink } from './parts.js';
 import { failureOutcome, isTroubled } from './project.js';
-import { ago, bytes, counted, duration, errorShare, isFailing, percent, rate, shell, when, whole } from './words.js';
+import { ago, bytes, counted, duration, errorShare, isFailing, percent, rate, shell, sum, when, whole } from './words.js';
 
 /** With more nodes a column has no room for words. */
 const LABELLED_NODES = 8;
@@ -51,11 +51,9 @@ export function map() {
   const found = all.filter(matches).sort((a, b) => Number(b.isIll) - Number(a.isIll) || value(b) - value(a));
   const projectCount = Object.keys(cluster.overview.projects).length;
   const isCollapsed = projectCount > EXPANDED_PROJECTS;
-  const rows = groupedRows(all, found, value, isCollapsed);
-  const pages = Math.ceil(rows.length / PAGE_ROWS);
-  page = Math.max(0, Math.min(page, pages - 1));
+  const pages = paginate(groupedRows(all, found, value, isCollapsed));
+  page = Math.min(page, pages.length - 1);
   const places = new Map(nodes.map((node, lane) => [node.name, { ...node, lane }]));
-  const shown = rows.slice(page * PAGE_ROWS, (page + 1) * PAGE_ROWS);
   const part = found.length < all.length && `${whole(found.length)} of `;
   const projects = isCollapsed && !part && `${counted(projectCount, 'project')} with `;
   const describe = (item) =>
@@ -70,7 +68,7 @@ export function map() {
     h(
       'div.bar',
       h('h2', part, projects, `${counted(all.length, 'component')} on ${counted(nodes.length, 'node')}`),
-      pages > 1 && pager(pages),
+      pager(pages.length),
       h('input', { ...find, oninput: (event) => setFilter(event.target.value) }),
     ),
     h(
@@ -81,9 +79,10 @@ export function map() {
         'div.rows',
         { role: 'rowgroup' },
         h('div.ground', { 'aria-hidden': true }, h('div.lanes', lanes)),
-        shown.map((item) => item.heading ?? describe(item)),
+        pages[page].map((item) => item.heading ?? describe(item)),
       ),
     ),
+    pager(pages.length),
     legend(),
   );
 }
@@ -130,10 +129,10 @@ const heldImages = (updates) => Object.keys(updates?.held ?? {}).join(', ');
 function projectHeading({ name, current, latest, failover, updates }) {
   const { number, began, in_progress, problem, failed } = latest;
   const news = problem
-    ? h('b.bad', icon('bad'), ` Release ${number} (${ago(began)}) failed and ${failureOutcome(latest)}`)
+    ? h('a.name.bad', { href: releaseLink(name, number, failed) }, icon('bad'), ` Release ${number} (${ago(began)}) failed and ${failureOutcome(latest)}`)
     : in_progress && h('b.news', `Release ${number} is in progress (started ${ago(began)})`);
   const next = failed
-    ? shell('maelctl', 'logs', failed)
+    ? shell('maelctl', 'logs', failed, '--release', `${name}/${number}`)
     : shell('maelctl', 'project', 'show', name, in_progress && '--wait');
   const reason = problem && [failed, problem].filter(Boolean).join(': ');
   return h(
@@ -162,6 +161,18 @@ function matches({ name, project, ids }) {
   return labels.some((label) => label?.includes(text)) || ids.some((id) => instances[id].node === text);
 }
 
+/** No page ends with a heading, and one that continues a project repeats its heading. */
+function paginate(rows) {
+  const pages = [[]];
+  let heading = null;
+  for (const row of rows) {
+    if (pages.at(-1).length >= PAGE_ROWS - Number(Boolean(row.heading))) pages.push(heading && !row.heading ? [heading] : []);
+    if (row.heading) heading = row;
+    pages.at(-1).push(row);
+  }
+  return pages;
+}
+
 function pager(pages) {
   const button = (step, label, sign) => {
     const onclick = () => {
@@ -170,7 +181,7 @@ function pager(pages) {
     };
     return h('button', { 'aria-label': label, onclick }, sign);
   };
-  return h('div.pager', button(-1, 'Previous page', '‹'), `page ${page + 1} of ${pages}`, button(1, 'Next page', '›'));
+  return pages > 1 && h('div.pager', button(-1, 'Previous page', '‹'), `page ${page + 1} of ${pages}`, button(1, 'Next page', '›'));
 }
 
 function head(nodes, isCollapsed) {
@@ -209,15 +220,12 @@ function nodeHead({ name, state, mode, memory }) {
     },
     h('b', name),
     meter(memory ? memory.used / memory.total : 0),
-    h(
-      'small',
-      condition || (memory ? `${percent(memory.used / memory.total)} of ${bytes(memory.total)}` : 'no response'),
-    ),
+    h('small', condition || (memory ? `${percent(memory.used / memory.total)} of ${bytes(memory.total)}` : 'no response')),
   );
 }
 
 /** All that the row of a component shows, rounded as it is shown: the row is drawn only if this changes. */
-function rowFacts({ name, isIll, ids }, places) {
+function rowFacts({ name, project, isIll, ids }, places) {
   const { components, rates, schedules } = cluster.overview;
   const component = components[name];
   const { rolling, source, urls, unavailable } = component;
@@ -226,6 +234,7 @@ function rowFacts({ name, isIll, ids }, places) {
   const waiting = rates[name]?.waiting;
   return {
     name,
+    project,
     isIll,
     unavailable,
     news: rolling ? `${rolling[0]}/${rolling[1]} updated` : waiting > 0 && `${whole(waiting)} queued`,
@@ -242,8 +251,8 @@ function projectFacts(project, places) {
   const { name, status, latest, failover, updates, members } = project;
   const { components, rates } = cluster.overview;
   const groups = groupsByNode(members.flatMap((member) => member.ids), places);
-  const all = (field) => members.map((member) => rates[member.name]?.[field] ?? 0);
-  const sum = (field) => all(field).reduce((total, value) => total + value, 0);
+  const all = members.flatMap((member) => rates[member.name] ?? []);
+  const p95_ms = Math.max(0, ...all.map((it) => it.p95_ms));
   const release = latest.problem ? 'failed' : latest.in_progress && 'in progress';
   const notes = [
     isTroubled(status) && status,
@@ -261,7 +270,7 @@ function projectFacts(project, places) {
     url: members.flatMap((member) => components[member.name].urls ?? [])[0],
     rest: groups.length === 0 && (status === 'running' ? 'scaled to zero' : status),
     groups,
-    ...trafficFacts({ requests: sum('requests'), errors: sum('errors'), p95_ms: Math.max(0, ...all('p95_ms')) }),
+    ...trafficFacts({ requests: sum(all, 'requests'), errors: sum(all, 'errors'), p95_ms }),
   };
 }
 
@@ -285,6 +294,7 @@ export function whyNoInstance(component, schedules = []) {
   if (['failed', 'stopped', 'asleep'].includes(component.phase)) return component.phase;
   if (component.kind === 'worker') return 'not running';
   if (next < Infinity) return `next run ${when(next)}`;
+  if (schedules.length > 0) return 'schedule paused';
   return component.kind === 'job' ? 'runs on demand' : 'scaled to zero';
 }
 
@@ -316,7 +326,7 @@ function row(facts) {
   const inWords = groups
     .map(({ node, pills }) => `${pills.map((pill) => pill.state).join(', ')} on ${node}`)
     .join('; ');
-  const nameLink = isProject ? projectLink(name) : componentLink(name);
+  const nameLink = isProject ? projectLink(name) : componentLink(name, facts.project);
   return h(
     'div.row',
     {

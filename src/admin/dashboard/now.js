@@ -1,12 +1,12 @@
 // The first screen: whether all is green or what to do, the last hour, the map, and what comes and happened.
 
-import { allProblems, cluster, fetchJson, latestEvents, named, now, resource } from './cluster.js';
+import { allProblems, cluster, json, latestEvents, named, now } from './cluster.js';
 import { h } from './dom.js';
 import { lastRun } from './lists.js';
 import { map } from './map.js';
 import {
-  command,
   componentLink,
+  emptyView,
   eventItem,
   eventSentence,
   icon,
@@ -110,7 +110,7 @@ function traffic(rangeName) {
   const range = RANGES[rangeName];
   const span = { from: now() - range.ms, to: now() };
   const query = { since: span.from, until: span.to, step: range.step };
-  const history = resource(`all ${range.ms}`, range.ms / 100, (signal) => fetchJson('history', query, signal)).value;
+  const history = json(`all ${range.ms}`, range.ms / 100, 'history', query).value;
   const steps = filledSteps(history, span);
   const most = Math.max(0, ...steps.map((step) => step.requests));
   const peak = Math.max(most, sum(Object.values(cluster.overview.rates), 'requests'));
@@ -194,16 +194,7 @@ function happenings() {
   return section('Recent events', '#/events', h('ul.entries.brief', items));
 }
 
-function firstSteps() {
-  const step = (title, text, example) => h('li', h('p', h('b', title), ` ${text}`), command(example));
-  return [
-    h('div.answer', h('h1', `${cluster.overview.node} is ready. No components are deployed yet.`)),
-    h(
-      'ol.steps',
-      step('Deploy a Compose file.', 'Run this in its directory. Each service becomes a component.', 'maelctl deploy'),
-      step('Or create a component.', 'Instances start on demand.', "maelctl comp put hello --command 'maelstromd hello'"),
-      step('Add an HTTP route.', '', 'maelctl es put hello --component hello --http-host hello.localhost'),
-      step('Send a request, and watch this page.', '', 'curl http://hello.localhost:8008/'),
-    ),
-  ];
-}
+const firstSteps = () => [
+  h('div.answer', h('h1', `${cluster.overview.node} is ready. No components are deployed yet.`)),
+  emptyView('Deploy a Compose file', 'Run this in its directory, and watch this page.', 'maelctl deploy'),
+];

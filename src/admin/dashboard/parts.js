@@ -1,22 +1,30 @@
 // The parts that several views have: links, commands, problems, events, log lines, tables and fields.
 
 import { cluster, redraw } from './cluster.js';
-import { h } from './dom.js';
-import { ago, clock, day, exactClock, parseTime, shell, utcMinute, when } from './words.js';
+import { h, lazy } from './dom.js';
+import { isCrash, linesOf } from './logs.js';
+import { ago, clock, day, exactClock, MINUTE, parseTime, queryString, shell, utcMinute, when } from './words.js';
 
 /**
- * The address of a view, as in `link(['c', 'shop'], { at })`.
+ * The address of a view, as in `link(['c', 'shop'], { at })`. Times are given in milliseconds.
  * @param {string[]} parts
  * @param {Record<string, any>} query
  */
 export function link(parts, { at, ...more } = {}) {
-  const query = Object.entries({ at: at && utcMinute(at), ...more })
-    .filter(([, value]) => value)
-    .map(([name, value]) => `${name}=${encodeURIComponent(value).replaceAll('%3A', ':')}`);
-  return `#/${parts.filter(Boolean).map(encodeURIComponent).join('/')}${query.length ? '?' : ''}${query.join('&')}`;
+  const query = queryString({ at: at && utcMinute(at), ...more });
+  return `#/${parts.filter(Boolean).map(encodeURIComponent).join('/')}${query && '?'}${query}`;
 }
 
-export const componentLink = (name, at) => h('a.name', { href: link(['c', name], { at }) }, name);
+/** A service's name without that of its project. */
+export const shortName = (name, project) => (name.startsWith(`${project}-`) ? name.slice(project.length + 1) : name);
+
+export const componentLink = (name, project) => h('a.name', { href: link(['c', name]) }, shortName(name, project));
+
+export const runLink = (component, run) => link(['logs', component], { run });
+
+export const releaseLink = (owner, number, name = owner) => link(['logs', name], { release: `${owner}/${number}` });
+
+export const olderLink = (href) => h('p.note', h('a.more', { href }, 'Load older entries'));
 
 export const projectLink = (name) => h('a.name', { href: link(['p', name]) }, name);
 
@@ -82,7 +90,7 @@ export function problemCard(problem, heading) {
       h('p', 'Since ', h('b', when(problem.since)), ` (${ago(problem.since)}). ${problem.text}`),
       problem.output && h('p', lastOutput(problem.output)),
       release && h('p', 'Last deployed: ', h('b', release.name), `, ${when(release.at)}.`),
-      component && h('p', logsLink(component)),
+      component && h('p', evidenceLink(problem)),
       project &&
         location.hash !== link(['p', project]) &&
         h('p', h('a.more', { href: link(['p', project]) }, `Open project ${project}`)),
@@ -91,16 +99,33 @@ export function problemCard(problem, heading) {
   );
 }
 
-export function lastOutput(lines) {
-  return `Last output: ${withoutColours(lines.join(' | '))}`;
-}
+export const lastOutput = (lines) => `Last output: ${withoutColours(lines.join(' | '))}`;
 
 export function advice(commands) {
   const items = commands.map(([text, why]) => h('li.step', command(text), h('span.soft', why)));
   return h('div.advice', h('b', 'Next steps'), h('ul', items));
 }
 
-const logsLink = (component) => h('a.more', { href: link(['logs', component]) }, 'View logs');
+/** The link to the output or the requests that show why a component has a problem. */
+function evidenceLink({ kind, component, subject, since, until }) {
+  const { projects, components, schedules } = cluster.overview;
+  const view = (what, href) => h('a.more', { href }, `View ${what}`);
+  const logs = (query) => link(['logs', component], query);
+  if (['crash', 'oom-kill', 'unhealthy'].includes(kind)) return view('logs', logs({ crash: since }));
+  if (['errors', 'overloaded'].includes(kind)) {
+    // A problem opens only once the failures have lasted.
+    return view('requests', logs({ stream: 'requests', since: since - MINUTE, until }));
+  }
+  if (kind === 'rollback') {
+    const isIt = ([, { latest }]) => latest.failed === component && latest.began <= since;
+    const [name, project] = Object.entries(projects).find(isIt) ?? [];
+    if (project) return view('logs', releaseLink(name, project.latest.number, component));
+    if (components[component]) return view('releases', link(['c', component], { at: since }));
+  }
+  const isCause = (run) => ['failed', 'lost'].includes(run.status) && !(run.planned > until);
+  const run = kind === 'failed-run' && schedules[subject]?.runs.findLast(isCause);
+  return view('logs', run ? runLink(component, `${subject}/${run.id}`) : logs({ until }));
+}
 
 /** A problem that is over, with a link to its time. */
 export function pastProblem(problem) {
@@ -115,21 +140,13 @@ export function pastProblem(problem) {
       h('span.soft', problem.text && `. ${problem.text}`),
       problem.output && h('p.soft', lastOutput(problem.output)),
       // A failed release is over at once, but still has to be fixed.
-      problem.kind === 'rollback' && h('p.step', command(problem.commands[0][0]), logsLink(problem.component)),
+      problem.component &&
+        h('p.step', problem.kind === 'rollback' && command(problem.commands[0][0]), evidenceLink(problem)),
     ),
   );
 }
 
-const BAD_EVENTS = new Set([
-  'crashed',
-  'oom-killed',
-  'unhealthy',
-  'failed',
-  'rollout-failed',
-  'rolled-back',
-  'down',
-  'exposed',
-]);
+const BAD_EVENTS = new Set(['crashed', 'oom-killed', 'unhealthy', 'failed', 'rollout-failed', 'rolled-back', 'down', 'exposed']);
 
 /** Whom an event concerns. Instances have names that nobody knows. */
 const eventSubject = (event) => (event.what === 'instance' && event.component) || event.subject;
@@ -153,6 +170,7 @@ export function eventItem(event, time = when(event.at)) {
       ' ',
       h('span.kind', { class: BAD_EVENTS.has(event.kind) && 'bad' }, eventKind(event)),
       h('span.soft', ` ${event.text}`, event.by && ` (by ${event.by})`, event.more > 0 && ` (and ${event.more} more)`),
+      isCrash(event) && [' ', h('a.more', { href: link(['logs', event.component], linesOf(event)) }, 'View logs')],
     ),
   );
 }
@@ -160,30 +178,35 @@ export function eventItem(event, time = when(event.at)) {
 /** Programs write codes for colours, which only a terminal understands. */
 const withoutColours = (text) => text.replace(/\x1b\[[\d;:]*m/g, '');
 
-export function logItem(line, origin) {
+/** `origin(line)` labels a line, and `isContext(line)` dims it. */
+export function logList(lines, origin = (_line) => '', isContext = (_line) => false) {
+  const item = ([line, label, isDim]) =>
+    h(
+      'li',
+      {
+        class: line.missing || line.stream === 'failed' ? 'bad' : [line.stream, isDim && 'soft'],
+        title: `${line.instance} on ${line.node}, ${line.stream}`,
+        'data-page': line.page,
+      },
+      h('span.soft', when(line.at, exactClock)),
+      label && h('span.origin', label),
+      h('span.text', withoutColours(line.text)),
+    );
+  const width = lines.reduce((most, line) => Math.max(most, origin(line).length), 0);
   return h(
-    'li',
-    {
-      key: line.number,
-      class: line.missing ? 'bad' : line.stream,
-      title: `${line.instance} on ${line.node}, ${line.stream}`,
-    },
-    h('span.soft', when(line.at, exactClock)),
-    origin,
-    h('span.text', withoutColours(line.text)),
+    'ol.log',
+    { style: { '--origin': `${width}ch` } },
+    lines.map((line) => lazy('li', `${line.page} ${line.number}`, [line, origin(line), isContext(line), day(line.at)], item)),
   );
 }
 
 /** `columns` has the title of each column; one that begins with `>` has numbers. `rows` has arrays of cells. */
 export function table(label, columns, rows) {
   const align = (column) => ({ class: columns[column].startsWith('>') && 'number' });
-  const head = columns.map((title, column) => h('th', align(column), title.replace('>', '')));
-  const body = rows.map((cells) =>
-    h(
-      'tr',
-      cells.map((cell, column) => h('td', align(column), cell)),
-    ),
-  );
+  const titles = columns.map((title) => title.replace('>', ''));
+  const head = titles.map((title, column) => h('th', align(column), title));
+  const cell = (content, column) => h('td', { ...align(column), 'data-title': titles[column] }, content);
+  const body = rows.map((cells) => h('tr', cells.map(cell)));
   const scrolled = { tabindex: 0, role: 'group', 'aria-label': label };
   return h('div.scroll', scrolled, h('table', h('thead', h('tr', head)), h('tbody', body)));
 }
@@ -196,12 +219,7 @@ export const titleBar = (title, subtitle, ...controls) =>
   h('div.title', h('h1', title), h('span.soft', subtitle), h('div.controls', controls));
 
 export const section = (title, href, ...content) =>
-  h(
-    'section',
-    { key: title },
-    h('h2', title, href && h('a', { href, 'aria-label': `${title}: view all` }, 'View all')),
-    content,
-  );
+  h('section', { key: title }, h('h2', title, href && h('a', { href, 'aria-label': `${title}: view all` }, 'View all')), content);
 
 /** What a view shows if the cluster has nothing of its kind. */
 export const emptyView = (title, text, example) => h('div.empty', h('h2', title), h('p', text), command(example));
@@ -234,7 +252,7 @@ function field(attributes, target, hint) {
 export function timeField({ parts, query, at }) {
   const target = (text) => {
     const time = text.trim() ? parseTime(text) : 0;
-    return time >= 0 && link(parts, { grep: query.grep, at: time });
+    return time >= 0 && link(parts, { grep: query.grep, regex: query.regex, stream: query.stream, at: time });
   };
   const attributes = { id: 'time', placeholder: 'Jump to time, e.g. 14:05', 'aria-label': 'Jump to a time' };
   const hint = 'Enter a time such as "14:05", "yesterday 14:05", "mon 9:00" or "3h ago".';
@@ -243,5 +261,5 @@ export function timeField({ parts, query, at }) {
 
 export function searchField({ parts, query, at }) {
   const attributes = { id: 'find', type: 'search', placeholder: 'Search', 'aria-label': 'Search' };
-  return field({ ...attributes, value: query.grep ?? '' }, (grep) => link(parts, { at, grep }));
+  return field({ ...attributes, value: query.grep ?? '' }, (grep) => link(parts, { ...query, at, grep, pages: null }));
 }

@@ -1,8 +1,9 @@
 // One project: where it is, what it does, its services, numbers over time, releases, recovery points and logs.
 
 import { actionButton, actionButtons } from './actions.js';
-import { cluster, fetchJson, fetchLines, named, now, resource } from './cluster.js';
+import { cluster, fetchJson, json, named, now, resource } from './cluster.js';
 import { h } from './dom.js';
+import { briefLog } from './logs.js';
 import {
   command,
   componentLink,
@@ -10,9 +11,9 @@ import {
   icon,
   link,
   loaded,
-  logItem,
   lastOutput,
   problemCard,
+  releaseLink,
   section,
   siteLink,
   table,
@@ -21,7 +22,6 @@ import {
 import { filledSteps, fittingRange, metricsNotes, place, rangeLinks, RANGES, spanOf, timeline } from './timeline.js';
 import { ago, bytes, duration, errorShare, isFailing, MINUTE, percent, rate, shell, sum, when } from './words.js';
 
-const LOG_LINES = 14;
 /** `maelctl volume show` lists the older ones. */
 const RECOVERY_POINTS = 10;
 
@@ -38,7 +38,7 @@ export const projectView = {
     const { status, latest, current } = project;
     const members = membersOf(name);
     const path = `projects/${encodeURIComponent(name)}`;
-    const details = resource(path, 2000, (signal) => fetchJson(path, {}, signal));
+    const details = json(path, 2000, path);
     const history = loadReleases(name);
     const range = chosenRange(query, history.value);
     const problems = cluster.problems.filter((problem) => members.some((member) => member.name === problem.component));
@@ -52,14 +52,14 @@ export const projectView = {
     return [
       titleBar(name, subtitle, rangeLinks(['p', name], range), actionButtons('project', name, verbs)),
       problems.map((problem) => problemCard(problem, 'h2')),
-      latest.problem && failure(latest, details.value),
+      latest.problem && failure(name, latest, details.value),
       facts(project, members, details),
       services(members, latest, details.value),
       members.length > 0 && numbers(name, members, spanOf(range), history.value ?? []),
       h(
         'div.halves',
         h('div', releaseList(history, 'Releases', ['project', name]), recoveryPoints(details.value)),
-        h('div', log(name)),
+        h('div', logSources(name).length > 0 && briefLog('Logs', name)),
       ),
     ];
   },
@@ -83,13 +83,13 @@ export function logSources(name) {
 export const failureOutcome = ({ halted, in_progress }) =>
   halted ? 'was left in place' : in_progress ? 'is being rolled back' : 'was rolled back';
 
-function failure(latest, details) {
+function failure(name, latest, details) {
   const { number, began, failed } = latest;
   const restore = (text) => h('p', 'To restore the data too, which discards later writes: ', command(text));
   return h(
     'div.failure',
     h('h2.bad', icon('bad'), ` Release ${number} (${ago(began)}) failed and ${failureOutcome(latest)}`),
-    h('p', failed && [h('a.more', { href: link(['logs', failed]) }, failed), ': '], withOutput(latest)),
+    h('p', failed && [h('a.more', { href: releaseLink(name, number, failed) }, failed), ': '], withOutput(latest)),
     details?.restore_commands?.map(restore),
   );
 }
@@ -114,10 +114,7 @@ function facts({ status, failover, updates }, members, { value: details = {}, er
   };
   const items = Object.entries(all).filter(([, value]) => value);
   return [
-    h(
-      'dl.facts',
-      items.map(([key, value]) => [h('dt', { key }, key), h('dd', { key }, value)]),
-    ),
+    h('dl.facts', items.map(([key, value]) => [h('dt', { key }, key), h('dd', { key }, value)])),
     error && h('p.note.bad', `Failed to load details: ${error}`),
   ];
 }
@@ -131,13 +128,13 @@ const describe = (status) => status && [status.summary, status.problem && [': ',
 
 function services(members, latest, details) {
   const { instances, rates } = cluster.overview;
-  const cells = ({ name, image, completed, unavailable, source }) => {
+  const cells = ({ name, project, image, completed, unavailable, source }) => {
     const own = Object.values(instances).filter((instance) => instance.component === name);
     const memory = sum(own, 'memory');
     // A release in progress may run a job again.
     const state = completed && !latest.in_progress ? 'completed' : describe(details?.components[name]);
     return [
-      componentLink(name),
+      componentLink(name, project),
       h('p.reason', { class: unavailable && 'bad', 'data-service': name }, state),
       image ? h('code.path', image) : h('span.soft', 'host process'),
       source && h('span.soft', source[1]),
@@ -172,7 +169,7 @@ function numbers(name, members, span, releases) {
       present,
       marks,
       overlays: lines,
-      open: (at) => (location.hash = link(['logs', name], { at })),
+      open: ({ at, end }) => (location.hash = link(['logs', name], { stream: 'requests', since: at, until: end })),
       only: ['Requests/s', 'Error rate', 'Memory'],
     }),
     metricsNotes(history, error),
@@ -202,10 +199,10 @@ export function releaseMarks(releases, span, parts) {
     else groups.push([release]);
   }
 
-  const mark = ({ number, at, state, problem }) =>
+  const mark = ({ number, at, state, problem, logs }) =>
     h(
       'a',
-      { href: link(parts, { at }), class: problem && 'bad', title: `${when(at)}: release ${number}, ${RELEASE_STATES[state]}` },
+      { href: problem ? logs : link(parts, { at }), class: problem && 'bad', title: `${when(at)}: release ${number}, ${RELEASE_STATES[state]}` },
       number,
     );
   return {
@@ -221,11 +218,11 @@ export function loadReleases(name) {
   const latest = JSON.stringify(projects[name]?.latest ?? components[name].revision);
   return resource(`${path} ${latest}`, 10_000, async (signal) => {
     const { items } = await fetchJson(path, {}, signal);
-    return items.map((release) => ({ ...release, at: Date.parse(release.began_at) }));
+    return items.map((release) => ({ ...release, at: Date.parse(release.began_at), logs: releaseLink(name, release.number) }));
   });
 }
 
-const isRestorable = ({ state, current }) => state === 'done' && !current;
+export const isRestorable = ({ state, current }) => state === 'done' && !current;
 
 /** With `owner`, which is a kind and a name, earlier releases can be restored. */
 export function releaseList(history, title, owner) {
@@ -243,7 +240,7 @@ export function releaseList(history, title, owner) {
         h('b', `release ${number} `),
         h('span', { class: problem && 'bad' }, words.filter(Boolean).join(', ')),
         h('span.soft', origin.filter(Boolean).map((text) => `, ${text}`)),
-        problem && h('p.soft', withOutput(release)),
+        problem && h('p.soft', withOutput(release), ' ', h('a.more', { href: release.logs }, 'View logs')),
         changes.map((change) => h('p', h('code', change))),
       ),
     );
@@ -270,13 +267,4 @@ function recoveryPoints(details) {
   const columns = ['Taken', 'ID', 'Release', 'Trigger', 'Volumes'];
   const show = (value) => table('Recovery points', columns, value.map(cells));
   return section('Recovery points', '#/volumes', loaded(points, 'No recovery points yet.', show));
-}
-
-function log(name) {
-  const components = logSources(name).join(',');
-  if (!components) return null;
-  const query = { components, tail: LOG_LINES };
-  const lines = resource(`log ${components}`, 5000, (signal) => fetchLines('logs', query, signal));
-  const item = (line) => logItem(line, h('span.origin', line.component?.replace(`${name}-`, '')));
-  return section('Logs', link(['logs', name]), loaded(lines, 'No logs found.', (value) => h('ol.log.brief', value.map(item))));
 }

@@ -2,7 +2,7 @@
 //
 // Charts are stretched to their box, so nothing here knows a size in pixels.
 
-import { fetchJson, now, redraw, resource } from './cluster.js';
+import { json, now, redraw } from './cluster.js';
 import { h } from './dom.js';
 import { link } from './parts.js';
 import {
@@ -33,7 +33,7 @@ export const RANGES = {
 /** For how long a component has had metrics, up to two days. Infinity until that is loaded. */
 export function historyAge(component) {
   const query = { component, since: now() - 2 * DAY, until: now(), step: 10 * MINUTE };
-  const { value } = resource(`age ${component}`, 5 * MINUTE, (signal) => fetchJson('history', query, signal));
+  const { value } = json(`age ${component}`, 5 * MINUTE, 'history', query);
   return value ? now() - (value.points[0]?.at ?? now()) : Infinity;
 }
 
@@ -45,16 +45,10 @@ export const spanOf = (range) => ({ from: now() - RANGES[range].ms, to: now(), s
 
 /** Links that show the view at `parts` with another range. */
 export function rangeLinks(parts, current) {
-  const item = ([range, { name }]) =>
-    h(
-      'a',
-      {
-        href: link(parts, { range }),
-        'aria-current': range === current ? 'true' : null,
-        'aria-label': `${range}: last ${name}`,
-      },
-      range,
-    );
+  const item = ([range, { name }]) => {
+    const state = { 'aria-current': range === current ? 'true' : null, 'aria-label': `${range}: last ${name}` };
+    return h('a', { href: link(parts, { range }), ...state }, range);
+  };
   return h('div.ranges', Object.entries(RANGES).map(item));
 }
 
@@ -63,17 +57,7 @@ const share = (span, at) => Math.max(0, Math.min(1, (at - span.from) / (span.to 
 /** Where a time is, for CSS. */
 export const place = (span, at) => `${(share(span, at) * 100).toFixed(2)}%`;
 
-const QUIET = {
-  requests: 0,
-  errors: 0,
-  p50_ms: 0,
-  p95_ms: 0,
-  cold_starts: 0,
-  in_flight: 0,
-  instances: 0,
-  cpu: 0,
-  memory: 0,
-};
+const QUIET = { requests: 0, errors: 0, p50_ms: 0, p95_ms: 0, cold_starts: 0, in_flight: 0, instances: 0, cpu: 0, memory: 0 };
 
 /** Every step of the span up to the last one that was loaded; a history leaves out those in which nothing ran. */
 export function filledSteps(history, span) {
@@ -207,12 +191,14 @@ function pointAt(at) {
 /**
  * The numbers of a component or a project, one strip below the other. The labels tell of the time that is pointed at,
  * else of the time `at`, else of the `present`. `marks` stand above the strips, `overlays` lie behind them, and
- * `open(at)` goes to a time. `only` names the strips to show, if not all.
+ * `open(step)` goes to a step. `only` names the strips to show, if not all.
  */
 export function timeline({ steps, span, at, present, marks, overlays, open, only = null }) {
   const cursor = pointed ?? at;
   const latest = at ? QUIET : { ...QUIET, ...steps.at(-1), ...present };
-  const step = cursor ? steps.find((step) => step.at <= cursor && cursor < step.end) : latest;
+  const stepAt = (time) => steps.find((step) => step.at <= time && time < step.end);
+  const openAt = (time) => open(stepAt(time) ?? { at: time, end: time + MINUTE });
+  const step = cursor ? stepAt(cursor) : latest;
   const rows = strips(steps, span, latest)
     .filter(([name]) => !only || only.includes(name))
     .map(([name, size, plot, words]) => ({ name, size, plot, text: words(step ?? QUIET) }));
@@ -225,7 +211,7 @@ export function timeline({ steps, span, at, present, marks, overlays, open, only
   const onkeydown = (event) => {
     const direction = { ArrowLeft: -1, ArrowRight: 1 }[event.key];
     const length = steps.length ? steps[0].end - steps[0].at : MINUTE;
-    if (event.key === 'Enter' && cursor) open(cursor);
+    if (event.key === 'Enter' && cursor) openAt(cursor);
     if (!direction) return;
     event.preventDefault();
     const time = (cursor || span.to) + direction * length * (event.shiftKey ? 10 : 1);
@@ -241,7 +227,7 @@ export function timeline({ steps, span, at, present, marks, overlays, open, only
     onpointermove: (event) => pointAt(timeOf(event)),
     onpointerleave: () => pointAt(null),
     onblur: () => pointAt(null),
-    onclick: (event) => open(timeOf(event)),
+    onclick: (event) => openAt(timeOf(event)),
     onkeydown,
   };
   return h(

@@ -34,6 +34,16 @@ export const when = (at, time = clock) => (day(at) === 'today' ? time(at) : `${d
 /** For paths and commands: it means the same minute tomorrow, and in other zones. */
 export const utcMinute = (at) => `${new Date(at).toISOString().slice(0, 16)}Z`;
 
+/** Milliseconds as RFC 3339. Text stays as it is. */
+export const isoTime = (at) => (typeof at === 'number' ? new Date(at).toISOString() : at);
+
+/** Leaves out the values that are missing or empty. */
+export function queryString(query) {
+  const encoded = ([name, value]) =>
+    `${name}=${encodeURIComponent(['since', 'until', 'crash'].includes(name) ? isoTime(value) : value).replaceAll('%3A', ':')}`;
+  return Object.entries(query).filter(([, value]) => value).map(encoded).join('&');
+}
+
 export function duration(ms) {
   if (ms > 0 && ms < 1) return '<1 ms';
   if (ms < 950) return `${Math.max(0, Math.round(ms))} ms`;

@@ -7,7 +7,7 @@
 //! | `GET /actions/KIND/NAME/rollback/TO` | Returns the plan for a release number, or for `previous` |
 //! | `POST /actions/KIND/NAME/rollback/TO/SHOWN` | Rolls back, if the plan is still the same |
 //!
-//! A `POST` streams the command's output as text. Its last line is `exit code N`.
+//! A `POST` streams the command's output as text. Its last line is `exit code N`, unless the result is unknown.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -97,6 +97,12 @@ fn spawn(command: Command, client: Client) -> Output {
         let done = Box::pin(commands::run(command, &context)).await;
         context.warn_unreplicated();
         let failure = done.inspect_err(|it| context.print_failure(it)).err();
+        if failure
+            .as_ref()
+            .is_some_and(|it| it.is_unanswered || it.exit == Exit::Timeout)
+        {
+            return;
+        }
         let code = failure.map_or(Exit::Ok, |it| it.exit) as u8;
         // Fails only if the browser has gone.
         let _ = sender.send(format!("exit code {code}\n")).await;
