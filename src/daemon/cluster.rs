@@ -136,9 +136,9 @@ impl Cluster {
         }
     }
 
-    /// The sorted names of these nodes.
+    /// The sorted [`Self::name_or_id`] of these nodes.
     pub(crate) fn names(&self, nodes: &BTreeSet<NodeId>) -> Vec<String> {
-        let mut names: Vec<_> = nodes.iter().map(|node| self.name(*node)).collect();
+        let mut names: Vec<_> = nodes.iter().map(|node| self.name_or_id(*node)).collect();
         names.sort();
         names
     }

@@ -277,7 +277,7 @@ pub fn advise(
                 "configure it to listen on $PORT, or "
             };
             PortDiagnosis::Warn(format!(
-                "the process is listening on port {list}, not on {}: {hint}{}",
+                "the process is listening on port {list}, not on {}; unless it is about to open that port, {hint}{}",
                 expected.port(),
                 port_hint(first, is_compose)
             ))
@@ -400,8 +400,8 @@ mod tests {
         };
         assert_eq!(
             text,
-            "the process is listening on port 8000, not on 4000: configure it to listen on $PORT, or \
-             set `--port 8000` on the component"
+            "the process is listening on port 8000, not on 4000; unless it is about to open that port, \
+             configure it to listen on $PORT, or set `--port 8000` on the component"
         );
         assert!(
             matches!(program(&["0.0.0.0:8000", "0.0.0.0:9000"]), PortDiagnosis::Warn(text) if text.contains("8000, 9000"))

@@ -187,11 +187,12 @@ async fn ls(context: &Context) -> Result<(), Failure> {
         .wide("WAIT", |alert| age(alert.wait_ms))
         .wide("QUIET", |alert| age(alert.quiet_ms))
         .long("ERROR", 70, error);
-    context.list(
-        &list,
-        &table,
-        "no alerts; create one with `maelctl alert put URL`",
-    )
+    let empty = if list.items.is_empty() && context.client.overview().await?.scoped {
+        "this token is limited to some projects, and cannot see the alerts of the cluster"
+    } else {
+        "no alerts; create one with `maelctl alert put URL`"
+    };
+    context.list(&list, &table, empty)
 }
 
 fn state(view: &AlertView) -> &'static str {

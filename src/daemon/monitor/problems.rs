@@ -235,6 +235,8 @@ impl Monitor {
         view.text.extend(pending.into_iter().chain([recovery]));
         if problem.kind == ProblemKind::Node {
             view.text.extend(self.describe_diverged(problem));
+            view.text
+                .extend(failover::status::describe_unready(&self.context, now));
         }
         if let Some(command) = command {
             let purpose = "restore volumes on another node (loses writes since the snapshot)";

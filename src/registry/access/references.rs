@@ -197,9 +197,11 @@ impl Scope<'_> {
             Self::Token(token) => token.may_change(before, owner).is_err(),
             Self::Preview(name) => *owner != name,
         };
-        match owners.into_iter().find(is_outside) {
-            Some(owner) => deny(&format!("belongs to project {owner}")),
-            None => Ok(()),
+        match (owners.into_iter().find(is_outside), self) {
+            // The project is within the token's scope, so the reason is its privileges.
+            (Some(owner), Self::Token(token)) if self.has(owner) => token.may_change(before, owner),
+            (Some(owner), _) => deny(&format!("belongs to project {owner}")),
+            (None, _) => Ok(()),
         }
     }
 

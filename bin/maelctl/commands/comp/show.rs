@@ -21,6 +21,9 @@ pub(crate) struct Args {
     /// Name of the component
     #[arg(value_parser = targets::name, add = names::components())]
     name: String,
+    /// Also show the fields that have their default values
+    #[arg(long)]
+    all: bool,
 }
 
 /// Returns the component's definition without default values, suitable for editing and passing to
@@ -109,9 +112,16 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
     details
         .field("name", &component.name)
         .field("in project", optional(component.project.as_ref()))
-        .field("version", &component.version)
-        .field("updated", format!("{updated} ago"))
-        .field("state", ls::state(&component))
+        .field("state", ls::state(&component));
+    if let Some(problem) = &component.problem {
+        let phase = &problem.phase;
+        let at = context.ago(&problem.at);
+        let text = format!("{} (phase {phase}, {at} ago)", problem.message);
+        details.field("problem", text);
+        details.field("last output", problem.log.join("\n"));
+    }
+
+    details
         .field("rollout", describe_rollout(&rollout?))
         .field("instances", ls::instances(&component))
         .field("waiting", component.waiting)
@@ -129,14 +139,6 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
                     .map(|at| describe_binding(&component, at)),
             ),
         );
-
-    if let Some(problem) = &component.problem {
-        let phase = &problem.phase;
-        let at = context.ago(&problem.at);
-        let text = format!("{} (phase {phase}, {at} ago)", problem.message);
-        details.field("problem", text);
-        details.field("last output", problem.log.join("\n"));
-    }
 
     let events = component.events.iter().map(|event| {
         let at = context.ago(&event.at);
@@ -160,10 +162,19 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
         }
         details.conflict("definition", &format!("Conflicting version:{others}"));
     }
-    details.definition(&component.definition);
+
+    let definition = if args.all {
+        component.definition.clone()
+    } else {
+        brief(&component)
+    };
+    details
+        .field("updated", format!("{updated} ago"))
+        .field("version", &component.version)
+        .definition(&definition);
 
     let shown = ComponentView {
-        definition: brief(&component),
+        definition,
         ..component
     };
     context.show(&shown, &shown.name, details)

@@ -64,6 +64,13 @@ mod tests {
     }
 
     #[test]
+    fn each_runbook_has_a_name_of_its_own() {
+        for (name, text) in all() {
+            assert_eq!(find(name), Some(text), "{name}");
+        }
+    }
+
+    #[test]
     fn runbooks_refer_to_existing_runbooks() {
         assert!(all().map(|(_, text)| check_references(text)).sum::<usize>() > 0);
     }

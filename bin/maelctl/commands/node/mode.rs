@@ -185,7 +185,7 @@ async fn offer_moves(
 
     if args.moves_volumes() && node.proposed_moves.iter().any(|it| it.project.is_none()) {
         let text = format!(
-            "node {name} is draining, but still stores volumes that have not been moved; fix the errors above, then retry the drain"
+            "node {name} is draining, but still stores volumes that have not been moved; the lines above say why"
         );
         return Err(Failure::new(Exit::Partial, text));
     }

@@ -2,6 +2,7 @@
 
 use maelstrom_admin::api::ProblemView;
 use maelstrom_model::alert::{LocalProblem, ProblemKind};
+use maelstrom_model::shell_words;
 use maelstrom_model::source::QUEUE_SUFFIX;
 
 use crate::volumes::second_writers::volume_of;
@@ -34,12 +35,14 @@ const REMOVE: [&str; 2] = ["maelctl node rm {}", "remove the node if permanently
 pub(super) fn view(found: &LocalProblem, component: Option<String>) -> ProblemView {
     let LocalProblem { kind, subject, .. } = found;
     let (what, title, commands) = of(found);
-    let fill = |text: &str| {
+    let fill = |text: &str, word: fn(&str) -> String| {
         text.replace("{component}", component.as_deref().unwrap_or_default())
-            .replace("{volume}", volume_of(subject))
-            .replace("{}", subject)
+            .replace("{volume}", &word(volume_of(subject)))
+            .replace("{}", &word(subject))
     };
-    let commands = commands.iter().map(|command| command.map(fill));
+    let commands = commands
+        .iter()
+        .map(|[line, purpose]| [fill(line, shell_words::quote), fill(purpose, str::to_owned)]);
     let runbook = [kind.runbook_command(), "read the runbook".to_owned()];
 
     ProblemView {
@@ -47,7 +50,7 @@ pub(super) fn view(found: &LocalProblem, component: Option<String>) -> ProblemVi
         kind: (*kind).into(),
         what: what.to_owned(),
         subject: subject.clone(),
-        title: fill(title),
+        title: fill(title, str::to_owned),
         text: found.text.clone(),
         output: found.output.clone(),
         since: found.since.0,

@@ -19,8 +19,8 @@ use super::DataSearch;
 use crate::context::Context;
 use crate::volumes::restore::takeover;
 use crate::volumes::rpc::{FindComposeMounts, FindConflict, FindData};
-use crate::volumes::snapshots;
 use crate::volumes::status::{node_name, outage, restore_advice};
+use crate::volumes::{failover, snapshots};
 
 /// Finds the data that `components` mount.
 pub(crate) async fn locate_data(
@@ -160,8 +160,23 @@ fn check_volume_nodes<'a>(
     if lost.is_empty() {
         return Ok(());
     }
-    let (action, flag) = restore_advice(takeover::is_degraded_pair(context));
     let causes = causes.join("; ");
+    let will_fail_over = |volume: &&str| {
+        let project = context
+            .catalog
+            .read()
+            .project_using(&(*volume).to_owned())
+            .cloned();
+        project
+            .is_some_and(|it| failover::status::view(context, &it).is_some_and(|view| view.ready))
+    };
+    if lost.iter().all(will_fail_over) {
+        let message = format!("{causes}; another node is about to take over");
+        return Err(ApiError::conflict(message)
+            .hint("nothing was changed; try again when `maelctl project ls` shows the project on its new node"));
+    }
+
+    let (action, flag) = restore_advice(takeover::is_degraded_pair(context));
     let lost = lost.join(" ");
     let message = format!(
         "{causes}; if the node is permanently lost, {action} `maelctl volume restore {lost}{flag}`"

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use maelstrom_admin::api::{FailoverView, RestoreStep, VolumeContent};
-use maelstrom_base::id::ProjectName;
+use maelstrom_base::id::{NodeId, ProjectName};
 use maelstrom_base::time::Wall;
 use maelstrom_io::clock::Clock;
 use maelstrom_model::alert::{LocalProblem, ProblemKind};
@@ -90,7 +90,10 @@ fn describe(context: &Context, project: &ProjectName, now: Wall) -> Option<Repor
     let mut facts = Facts::default();
     context.add_node_facts(project, &mut facts);
     Some(match &offer.terms {
-        Terms::Withdrawn(reason) => not_ready(reason, (!is_down).then_some(offer.since)),
+        Terms::Withdrawn(reason) => {
+            let is_explained = is_down || awaits_lost_node(&facts, home);
+            not_ready(reason, (!is_explained).then_some(offer.since))
+        }
         _ if !facts.live.contains(&home) => {
             describe_takeover(context, project, &offer, &facts, lease, now)
         }
@@ -101,6 +104,29 @@ fn describe(context: &Context, project: &ProjectName, now: Wall) -> Option<Repor
         Terms::Sealed { .. } => {
             Report::ready("ready; asleep and saved, so nothing is lost".to_owned())
         }
+    })
+}
+
+/// Whether too few nodes are left to take over from `home`, which is part of the problem of a lost one.
+fn awaits_lost_node(facts: &Facts, home: NodeId) -> bool {
+    let mut others = facts.live.clone();
+    others.remove(&home);
+    let is_enough = is_majority(&others, &facts.members) && !others.is_disjoint(&facts.eligible);
+    !is_enough && !facts.members.is_subset(&facts.live)
+}
+
+/// A sentence for the problem of a lost node, if projects that have no problem of their own cannot fail over.
+pub(crate) fn describe_unready(context: &Context, now: Wall) -> Option<String> {
+    let projects = context.catalog.read().failover_projects();
+    let reports = projects.iter().filter_map(|it| describe(context, it, now));
+    let count = reports
+        .filter(|it| !it.is_ready && it.problem_since.is_none())
+        .count();
+    (count > 0).then(|| {
+        format!(
+            " Failover is not ready for {count} of {} projects.",
+            projects.len()
+        )
     })
 }
 
@@ -252,4 +278,29 @@ pub(crate) fn note_takeover(
     );
     tracing::warn!(%project, "{text}");
     note(context, project, EventKind::FailedOver, &text);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lost_node_explains_a_lack_of_nodes_and_nothing_else() {
+        let awaits = |members: u64, live: u64, eligible: u64| {
+            let first = |count| (1..=count).map(NodeId).collect();
+            let facts = Facts {
+                members: first(members),
+                live: first(live),
+                eligible: first(eligible),
+                ..Facts::default()
+            };
+            awaits_lost_node(&facts, NodeId(1))
+        };
+
+        assert!(awaits(3, 2, 2));
+        assert!(awaits(5, 4, 1));
+        assert!(!awaits(5, 4, 4), "the others suffice");
+        assert!(!awaits(2, 2, 2), "no node is lost");
+        assert!(!awaits(3, 3, 1), "no node is lost");
+    }
 }
