@@ -109,7 +109,7 @@ class Evidence:
         url = (await until(lambda: re.search(r'(http\S+)#', (folder / 'scoped.log').read_text()), self.patience, 'ui'))[1]
         for path, selector in [('/', '[data-project=shop]'), ('/schedules', '.empty'), ('/queues', '.empty'),
                                ('/events', '.entries .entry'), ('/logs', '.log :text("PAYMENT_KEY")'), ('/nodes', 'td'),
-                               ('/volumes', ':text("No volumes yet")'), ('/logs/shop?release=shop/3', '.title:has-text("shop/3")'),
+                               ('/volumes', ':text("No volumes yet")'), ('/logs/shop?release=shop/3', '.log :text("PAYMENT_KEY")'),
                                ('/logs?stream=requests', '.log .bad')]:
             await self.page.goto(f'{url}#{path}')
             await self.shows(f'main {selector}')

@@ -37,7 +37,7 @@ function selection({ name, at, query }) {
   const { scoped, components } = cluster.overview;
   let names = name ? [name] : scoped ? Object.keys(components) : [];
   // A release knows its services, also those that its rollback has removed.
-  if (isProject(name)) names = release && !scoped ? [] : logSources(name);
+  if (isProject(name)) names = release ? [] : logSources(name);
   const context = grep && stream !== 'requests' && CONTEXT_LINES;
   return {
     components: names.join(','),
@@ -67,8 +67,8 @@ function pagedLines(query, count) {
     const { value, error } = load({ ...query, until, page: until > 0, follow: !until });
     if (!value) return { error };
     const stored = value.filter(isStored);
-    const numbered = value.map((line) => ({ ...line, page }));
-    lines = [...numbered, ...lines.filter(isStored)];
+    const isKept = (line) => isStored(line) || !value.some((it) => it.text === line.text);
+    lines = [...value.map((line) => ({ ...line, page })), ...lines.filter(isKept)];
     until = stored[0]?.at - 1;
     const hasOlder = stored.length >= TAIL && !(until < query.since);
     if (!hasOlder || page >= count) return { value: lines, error, hasOlder, page };
@@ -143,7 +143,7 @@ export const logsView = {
         titleBar(
           this.title(route),
           query && describe(query),
-          h('div.ranges', tab('Output', !isRequests, { stream: null }), tab('Requests', isRequests, { stream: 'requests' })),
+          h('div.ranges', tab('Output', !isRequests, { stream: null }), tab('Requests', isRequests, { stream: 'requests', run: null, release: null, instance: null })),
           searchField(route),
           h('div.ranges', tab('Regex', regex, { regex: !regex && 1 })),
           timeField(route),

@@ -88,10 +88,15 @@ async fn send(
     query: LogQuery,
 ) -> Result<Response, ApiError> {
     let mut selection = selection(names.clone(), &query)?;
-    if let Some(run) = &query.run {
-        select_run(context, run, &mut selection).await?;
-    } else if let Some(release) = &query.release {
-        release::select(context, release, &mut selection).await?;
+    match (&query.run, &query.release) {
+        (Some(run), None) => select_run(context, run, &mut selection).await?,
+        (None, Some(release)) => release::select(context, release, &mut selection).await?,
+        (None, None) => {}
+        (Some(_), Some(_)) => {
+            return Err(ApiError::invalid(
+                "query parameters `run` and `release` exclude each other",
+            ));
+        }
     }
 
     let follow = query.follow && query.until.is_none();

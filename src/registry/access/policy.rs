@@ -15,7 +15,7 @@ use crate::rows::Definitions;
 use crate::rows::releases::ReleaseSide;
 use crate::rows::tokens::TokenGrant;
 
-const NEEDS_ROOT: &str = "host privileges need an admin, or a token that was created with --privileged; to deploy the rest with this token, move the component to a project of its own";
+pub(super) const NEEDS_ROOT: &str = "host privileges need an admin, or a token that was created with --privileged; to deploy the rest with this token, move the component to a project of its own";
 
 impl Token {
     /// `what` completes the phrase "may not ...".

@@ -10,6 +10,7 @@ use maelstrom_model::component::VolumeKind;
 use maelstrom_model::source::{Http, Sqs, Trigger};
 use maelstrom_model::{Component, Source};
 
+use super::policy::NEEDS_ROOT;
 use super::{Change, Denied, Token, covers};
 use crate::rows::settings::Setting;
 
@@ -197,11 +198,17 @@ impl Scope<'_> {
             Self::Token(token) => token.may_change(before, owner).is_err(),
             Self::Preview(name) => *owner != name,
         };
-        match (owners.into_iter().find(is_outside), self) {
-            // The project is within the token's scope, so the reason is its privileges.
-            (Some(owner), Self::Token(token)) if self.has(owner) => token.may_change(before, owner),
-            (Some(owner), _) => deny(&format!("belongs to project {owner}")),
-            (None, _) => Ok(()),
+        let Some(owner) = owners.into_iter().find(is_outside) else {
+            return Ok(());
+        };
+        match (self, before.privilege_of(owner)) {
+            (Self::Token(token), Some((name, privilege))) if self.has(owner) => {
+                let what = format!(
+                    "use {reference}, which belongs to project {owner}, because {name} has {privilege}"
+                );
+                Err(token.deny(&what, NEEDS_ROOT))
+            }
+            _ => deny(&format!("belongs to project {owner}")),
         }
     }
 

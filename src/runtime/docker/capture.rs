@@ -48,6 +48,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// 10 ms, or longer under CPU or disk load.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The limit for all of it, in case the container has survived its kill.
+const OUTPUT_TIME_MAX: Duration = Duration::from_secs(120);
+
 /// Reordering window. Docker reads stdout and stderr separately and may store their lines out of
 /// order under load.
 const REORDER_WINDOW: Duration = Duration::from_secs(2);
@@ -78,8 +81,8 @@ impl Reassembler {
 enum ReadOutcome {
     /// The stream has ended or broke, or may have skipped lines.
     Closed,
-    /// The stream began after the stored lines, although Docker may have earlier ones.
-    TooLate,
+    /// Docker did not open the stream.
+    Unopened,
     /// The container no longer exists.
     Gone,
     /// The log driver does not support reading.
@@ -92,7 +95,8 @@ impl From<CallError> for ReadOutcome {
             Some(404) => Self::Gone,
             // Docker returns 409 while removing a container, and 5xx if the log driver
             // cannot be read.
-            Some(409) | None => Self::Closed,
+            Some(409) => Self::Closed,
+            None => Self::Unopened,
             Some(_) => Self::Unsupported(call.message),
         }
     }
@@ -152,8 +156,12 @@ pub(super) async fn follow(
             () = silence, if !last => ReadOutcome::Closed,
         };
         match end {
-            ReadOutcome::Closed | ReadOutcome::TooLate if !last => {}
-            ReadOutcome::Closed | ReadOutcome::TooLate | ReadOutcome::Gone => break,
+            ReadOutcome::Closed | ReadOutcome::Unopened if !last => {}
+            ReadOutcome::Closed | ReadOutcome::Gone => break,
+            ReadOutcome::Unopened => {
+                note_cut(shared, instance);
+                break;
+            }
             ReadOutcome::Unsupported(reason) => {
                 let text = format!(
                     "logs are unavailable for this instance because its log driver does not support reading ({reason})"
@@ -194,12 +202,15 @@ pub(super) async fn copy_rest(shared: &Shared, instance: &Instance, container: &
 /// Waits until all output of an exited container is stored, or Docker has stopped sending it.
 pub(super) async fn await_output(shared: &Shared, instance: &Instance) {
     let silence = until_silent(instance, OUTPUT_TIMEOUT);
-    let is_cut = instance
-        .captured
-        .run_until_cancelled(silence)
-        .await
-        .is_some();
-    if is_cut && instance.log_batches.load(Ordering::Relaxed) > 0 {
+    let limit = tokio::time::timeout(OUTPUT_TIME_MAX, silence);
+    if instance.captured.run_until_cancelled(limit).await.is_some() {
+        note_cut(shared, instance);
+    }
+}
+
+fn note_cut(shared: &Shared, instance: &Instance) {
+    // The reset keeps a second waiter from saying it again.
+    if instance.log_batches.swap(0, Ordering::Relaxed) > 0 {
         let text = "the last lines may be missing, because they could not be read in time";
         shared.logs.system(Clock::wall(), &instance.id, text);
     }
@@ -260,31 +271,31 @@ impl<'a> Capture<'a> {
             if self.stored <= tail {
                 break;
             }
-            let outcome = self.read(Start::Tail(tail), follow).await;
-            if !matches!(outcome, ReadOutcome::TooLate) {
+            if let Some(outcome) = self.read(Start::Tail(tail), follow).await {
                 return outcome;
             }
         }
 
         let since =
             Duration::from_millis(self.position.resume_from().0).saturating_sub(REORDER_WINDOW);
-        self.read(Start::Since(Wall(0).after(since)), follow).await
+        let outcome = self.read(Start::Since(Wall(0).after(since)), follow).await;
+        outcome.unwrap_or(ReadOutcome::Closed)
     }
 
-    async fn read(&mut self, start: Start, follow: bool) -> ReadOutcome {
+    /// Returns `None` if a tail does not reach back to the stored lines.
+    async fn read(&mut self, start: Start, follow: bool) -> Option<ReadOutcome> {
         let mut skips = SkipDetector::new(Clock::wall(), self.file_bytes);
         let client = &self.shared.client;
         let mut log =
             match LogStream::open(client, self.container, self.has_tty, start, follow).await {
                 Ok(log) => log,
-                Err(error) => return error.into(),
+                Err(error) => return Some(error.into()),
             };
 
         let mut duplicates = DuplicateFilter::new(self.position);
         let mut reassembler = Reassembler::default();
         let mut is_first = true;
         while let Some(messages) = log.next().await {
-            self.instance.log_batches.fetch_add(1, Ordering::Relaxed);
             let received = Clock::wall();
             let is_small = messages.len() < BATCH_LINES;
 
@@ -299,7 +310,7 @@ impl<'a> Capture<'a> {
 
                 if std::mem::take(&mut is_first) && !self.position.is_past(message.stream, at) {
                     match start {
-                        Start::Tail(_) => return ReadOutcome::TooLate,
+                        Start::Tail(_) => return None,
                         Start::Since(_) => records.extend(self.gap_before(at)),
                     }
                 }
@@ -310,9 +321,14 @@ impl<'a> Capture<'a> {
                 reassembler.push(at, message.stream, &message.bytes, &mut records);
             }
 
+            let before = self.position;
             self.store(records, &mut duplicates, &reassembler).await;
+            // Rereading is progress only in the final pass, which is not repeated.
+            if !follow || self.position != before {
+                self.instance.log_batches.fetch_add(1, Ordering::Relaxed);
+            }
             if may_skip {
-                return ReadOutcome::Closed;
+                return Some(ReadOutcome::Closed);
             }
             if is_small && follow {
                 tokio::time::sleep(BATCH_PAUSE).await;
@@ -324,7 +340,7 @@ impl<'a> Capture<'a> {
             let rest = reassembler.0.iter_mut().filter_map(Option::take).collect();
             self.store(rest, &mut duplicates, &reassembler).await;
         }
-        ReadOutcome::Closed
+        Some(ReadOutcome::Closed)
     }
 
     /// The notice of a gap, if the `oldest` line that Docker has is newer than all stored ones.

@@ -57,6 +57,7 @@ pub(super) struct LogStream {
     body: Incoming,
     buffer: BytesMut,
     has_tty: bool,
+    follow: bool,
 }
 
 impl LogStream {
@@ -92,14 +93,16 @@ impl LogStream {
             body,
             buffer: BytesMut::new(),
             has_tty,
+            follow,
         })
     }
 
     /// Returns the messages that have arrived, or `None` once the stream has ended or broken.
     pub(super) async fn next(&mut self) -> Option<Vec<Message>> {
         let Some(frame) = self.body.frame().await else {
+            // If a followed stream breaks within a line, the next one has all of it.
             let rest = self.buffer.split().freeze();
-            return (self.has_tty && !rest.is_empty())
+            return (self.has_tty && !self.follow && !rest.is_empty())
                 .then(|| vec![Message::new(Stream::Stdout, rest)]);
         };
 

@@ -74,7 +74,7 @@ pub struct Search {
     /// Finds the instance, so that segments without it are skipped.
     needle: Option<Finder<'static>>,
     regex: Option<Regex>,
-    /// Whether only lines are selected that `regex` also matches as part of their segment.
+    /// Whether `regex` also matches each of its lines as part of a segment.
     can_prefilter: bool,
 }
 
@@ -310,7 +310,7 @@ impl Search {
         let regex = grep.map(Regex::new).transpose()?;
         // In a segment, the text of a line has neither a start nor an end.
         let is_anchored = |grep: &str| ["^", "$", r"\A", r"\z"].iter().any(|it| grep.contains(it));
-        let can_prefilter = !grep.is_some_and(is_anchored) && selection.context() == 0;
+        let can_prefilter = !grep.is_some_and(is_anchored);
 
         let instance = match selection.spans.as_slice() {
             [span] => span.instance.as_ref(),
@@ -351,10 +351,14 @@ impl Search {
         regex.is_none_or(|regex| regex.is_match(text.as_bytes()))
     }
 
+    fn prefilter(&self) -> Option<&Regex> {
+        self.regex.as_ref().filter(|_| self.can_prefilter)
+    }
+
     /// The runs of whole lines in a segment that may be selected. Searching all of it at once is several
     /// times as fast as decoding each line.
     fn candidates<'a>(&'a self, text: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
-        let regex = self.regex.as_ref().filter(|_| self.can_prefilter);
+        let regex = self.prefilter().filter(|_| self.selection.context() == 0);
         let mut rest = Some(text);
         std::iter::from_fn(move || {
             let text = rest.take().filter(|text| !text.is_empty())?;
@@ -394,11 +398,22 @@ impl Search {
             return;
         }
 
+        // Of a segment without a match, only the first lines can matter: as the context of an older one.
         let selection = &self.selection;
+        let is_idle = selection.context() > 0
+            && scan.window.remaining == 0
+            && scan.newest.len() >= selection.context();
+        let has_no_match = is_idle && self.prefilter().is_some_and(|regex| !regex.is_match(text));
+        let needed = if has_no_match {
+            selection.after
+        } else {
+            usize::MAX
+        };
         let lines: Vec<RawLine<'_>> = self
             .candidates(text)
             .flat_map(segments::decode)
             .filter(|line| line.at >= scan.floor && selection.matches_line(line))
+            .take(needed)
             .collect();
         for line in lines.iter().rev() {
             if self.is_complete(scan) {

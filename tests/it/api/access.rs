@@ -179,7 +179,8 @@ fn deploy_token_cannot_escalate_to_the_node_or_leave_its_scope() {
         ("GET components/bank", Value::Null, "project bank"),
         ("GET components/bank/paths", Value::Null, "project bank"),
         ("GET logs?components=shop,bank", Value::Null, "API for bank"),
-        ("GET logs", Value::Null, "logs API for"),
+        ("GET logs", Value::Null, "logs API for all components"),
+        ("GET logs/shop?release=bank/1", Value::Null, "project bank"),
         ("POST exec/shop-root", Value::Null, "the daemon's user"),
         ("DELETE cfg/SHARED", Value::Null, "use a shared setting"),
         (

@@ -115,6 +115,11 @@ fn check_scope(
     component: Option<&ComponentName>,
     query: &BTreeMap<String, String>,
 ) -> Result<(), ApiError> {
+    let released = query.get("release").and_then(|id| id.split('/').next());
+    if let Some(project) = released {
+        caller.require("project", project)?;
+    }
+
     let definitions = context.catalog.read();
     let project = component.map(|name| {
         // The settings of a removed component went with it, so these await the next one.
@@ -130,9 +135,16 @@ fn check_scope(
     ) {
         (Some(project), _) if role == View => caller.require("project", project)?,
         (Some(project), _) => context.token(caller).may_change(&definitions, project)?,
+        (None, Logs)
+            if released.is_some() && query.get("components").is_none_or(String::is_empty) => {}
         (None, Logs) => {
             let all = query.get("components").map_or("", String::as_str);
             if let Some(other) = all.split(',').find(|name| !caller.sees(&definitions, name)) {
+                let other = if other.is_empty() {
+                    "all components"
+                } else {
+                    other
+                };
                 let error = caller.deny(&format!("use the logs API for {other}"));
                 return Err(error.hint("specify components within the token's scope"));
             }

@@ -44,7 +44,9 @@ pub(super) async fn select(
         // A rollback removes a new component from the project, but not its logs.
         let failed = release.stage.failure().and_then(|it| it.component.as_ref());
         let components = project.members.components.iter().chain(&release.put);
-        selection.names = components.chain(failed).cloned().collect();
+        let definitions = context.catalog.read();
+        let is_own = |it: &&ComponentName| definitions.owner_of(it) == name.as_str();
+        selection.names = components.chain(failed).filter(is_own).cloned().collect();
     }
     let filter = Filter {
         since: Some(release.began),
@@ -61,8 +63,10 @@ pub(super) async fn select(
     let instances = started(&events, &name, &selection.names);
     selection.spans = instances.into_iter().map(span).collect();
     if selection.spans.is_empty() {
-        let message =
-            format!("release {number} of {name} has no logs, because it started no instance");
+        let message = format!(
+            "no logs of release {number} of {name} were found: it has started no instance, or its events have \
+             expired or are on a node that is down"
+        );
         return Err(ApiError::new(ErrorCode::NotFound, message));
     }
     Ok(())
