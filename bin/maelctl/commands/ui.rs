@@ -309,10 +309,12 @@ fn redirect(key: &str) -> ProxyResponse {
     response
 }
 
-/// Stands in for the dashboard, which only a node has, and reloads until one responds.
+/// Stands in for the dashboard, which only a node has, and reloads until one responds. A `refresh` would
+/// not reload an address with a fragment.
 fn waiting_page() -> ProxyResponse {
     let page = r#"<!doctype html><html lang="en"><meta name="color-scheme" content="light dark">
-<meta name="viewport" content="width=device-width"><meta http-equiv="refresh" content="3"><title>Maelstrom</title>
+<meta name="viewport" content="width=device-width"><title>Maelstrom</title>
+<script>setTimeout(() => location.reload(), 3000)</script>
 <h1>Health unknown: no node has served the dashboard</h1>
 <p>This page keeps trying. To see the cause, run <code>maelctl status</code>.</p>"#;
     let mut response = own_response("text/html; charset=utf-8", Either::Left(Full::from(page)));

@@ -83,14 +83,14 @@ fn started(
     for entry in events.iter().map(|record| &record.entry) {
         let is_failure = matches!(entry.what, EventKind::RolloutFailed | EventKind::RolledBack);
         let is_start = matches!(entry.what, EventKind::Starting | EventKind::Moved);
-        match &entry.subject {
-            Subject::Project(name) if is_failure && name == project.as_str() => break,
-            Subject::Component(name) if is_failure => rolling.retain(|it| it.as_str() != name),
-            Subject::Instance(id) if is_start => {
-                let id = id.parse::<InstanceId>().ok();
-                started.extend(id.filter(|id| rolling.contains(&id.component())));
+        if is_failure {
+            if entry.subject == Subject::Project(project.to_string()) {
+                break;
             }
-            _ => {}
+            rolling.retain(|it| entry.subject != Subject::Component(it.to_string()));
+        } else if is_start && let Subject::Instance(id) = &entry.subject {
+            let id = id.parse::<InstanceId>().ok();
+            started.extend(id.filter(|id| rolling.contains(&id.component())));
         }
     }
     started
