@@ -134,7 +134,7 @@ class Cluster:
             nodes = await self.list('node', 'ls')
         except Failure:
             return False
-        return sum(node['state'] == 'alive' for node in nodes) == count
+        return sum(node['state'] == 'alive' for node in nodes) >= count
 
     async def ctl(self, *command, **options):
         return await run(self.folder / 'maelctl', '--node', f'http://127.0.0.1:{self.api}', *command, **options)
