@@ -86,6 +86,8 @@ def measure(stack, programs, options):
     ours, theirs = [], []
     for number in range(options.rounds):
         ours.append(seconds(lambda: first.ctl('volume', 'move', 'shop_data', f'n{1 - number % 2}', '--yes')))  # noqa: B023
+        # The next move would first save the copy that this one has left.
+        first.ctl('volume', 'rm', 'shop_data', '--on', f'n{number % 2}', '--yes')
         theirs.append(seconds(lambda: run('nsenter', f'--net=/run/netns/{servers[0].name}', 'rsync', '--fsync', 'large',
                                           f'rsync://{ADDRESSES[1]}/target/copy')))
         os.remove('copy')

@@ -58,7 +58,7 @@ def measure(stack, programs, options):
     theirs = dockerd_cpu() - before
     before = node.cpu()
     burst(ours)
-    until('the node has the last line', lambda: last in node.ctl('logs', name, '-n', 1), interval=1)
+    until('the node has the last line', lambda: last in node.ctl('logs', name, '-n', 1), seconds=300, interval=2)
     capture = [theirs * 1e6 / options.lines, (node.cpu() - before) / options.lines]
 
     searches = {}
